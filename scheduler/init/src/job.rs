@@ -1,8 +1,9 @@
 //! One job, a command that init runs: its process, its input and its output. `server` drives it.
 
 use crate::input_history::{Fit, InputHistory};
+use crate::log::Log;
 use crate::output_buffer::OutputBuffer;
-use crate::spawn::{Refusal, Spawned};
+use crate::spawn::{Refusal, Report, Spawned, StartFailure};
 use crate::sys;
 use std::collections::VecDeque;
 use std::io;
@@ -66,8 +67,13 @@ impl Output {
         space.min(unread)
     }
 
-    /// Reads available output.
-    fn read(&mut self, needed_from: Option<u64>, scratch: &mut [u8]) {
+    /// Reads available output. `note` gets each piece with its offset.
+    fn read(
+        &mut self,
+        needed_from: Option<u64>,
+        scratch: &mut [u8],
+        mut note: impl FnMut(u64, &[u8]),
+    ) {
         for _ in 0..MAX_READS {
             let want = self.readable_bytes(needed_from).min(scratch.len());
             let Some(fd) = self.fd.as_ref().filter(|_| want > 0) else {
@@ -76,6 +82,7 @@ impl Output {
             match sys::read(fd.as_raw_fd(), &mut scratch[..want]) {
                 Ok(0) => self.fd = None,
                 Ok(n) => {
+                    note(self.kept.end(), &scratch[..n]);
                     self.kept.push(&scratch[..n]);
                     if let Some(unread) = &mut self.unread {
                         *unread = unread.saturating_sub(n as u64);
@@ -165,12 +172,24 @@ pub(crate) struct NeededOffsets {
     pub(crate) stderr: Option<u64>,
 }
 
+/// A stream of an ended job, which background processes may still hold.
+pub(crate) struct Abandoned {
+    pub(crate) fd: OwnedFd,
+    pub(crate) job: String,
+    pub(crate) stderr: bool,
+}
+
 pub(crate) struct Job {
     pub(crate) id: String,
     /// The [`SpawnRequest::digest`] of its request.
     pub(crate) digest: [u8; 32],
     pub(crate) request: SpawnRequest,
     pub(crate) pid: libc::pid_t,
+    /// The process between init and the job, until init reaps it; see [`crate::parent`].
+    pub(crate) parent: Option<libc::pid_t>,
+    cwd: String,
+    /// False for the file tool, whose output is the content of files.
+    is_logged: bool,
     pub(crate) phase: Phase,
     /// Reports whether the program started; see [`Spawned::start_report`].
     pub(crate) start_report: Option<OwnedFd>,
@@ -195,6 +214,9 @@ impl Job {
             digest,
             request: request.clone(),
             pid: spawned.pid,
+            parent: None,
+            cwd: spawned.cwd,
+            is_logged: !spawned.is_own_program,
             phase: Phase::Starting,
             start_report: Some(spawned.start_report),
             tty: request.tty.is_some(),
@@ -210,6 +232,45 @@ impl Job {
             stderr: Output::new(spawned.stderr),
             timed_out: false,
             signal_at: time_limit.and_then(|limit| Instant::now().checked_add(limit)),
+        }
+    }
+
+    /// Reads the reports of a starting job. Returns the failure, if its program could not start.
+    pub(crate) fn read_reports(&mut self) -> Option<StartFailure> {
+        loop {
+            let mut bytes = [0; 8];
+            let n = sys::read(self.start_report.as_ref()?.as_raw_fd(), &mut bytes).ok()?;
+            let is_starting = self.phase == Phase::Starting;
+            match Report::decode(&bytes[..n]) {
+                Some(Report::Pid(pid)) if is_starting && self.parent.is_none() => {
+                    self.parent = Some(std::mem::replace(&mut self.pid, pid));
+                }
+                Some(Report::Pid(_)) => {}
+                Some(Report::Failure(failure)) => return Some(failure),
+                // A successful `exec` closes the pipe.
+                None => {
+                    self.start_report = None;
+                    if is_starting {
+                        self.phase = Phase::Running;
+                    }
+                }
+            }
+        }
+    }
+
+    pub(crate) fn describe_failure(&self, failure: &StartFailure) -> String {
+        failure.describe(&self.request.argv[0], &self.cwd)
+    }
+
+    /// Returns whether `pid` may still be that of its parent, which takes no signals.
+    pub(crate) fn awaits_pid(&self) -> bool {
+        self.phase == Phase::Starting && self.parent.is_none()
+    }
+
+    /// Ends the parent of a killed job. A tracer could keep that from reporting the job's end.
+    pub(crate) fn kill_parent(&self) {
+        if let Some(parent) = self.parent {
+            let _ = sys::kill(parent, libc::SIGKILL);
         }
     }
 
@@ -253,13 +314,21 @@ impl Job {
     }
 
     /// Writes waiting input, reads available output, and finishes the job once it has all output.
-    pub(crate) fn move_data(&mut self, needed: NeededOffsets, scratch: &mut [u8]) {
+    pub(crate) fn move_data(&mut self, needed: NeededOffsets, scratch: &mut [u8], log: &mut Log) {
         self.stdin.flush();
         if matches!(self.phase, Phase::Finished(_)) {
             return;
         }
-        self.stdout.read(needed.stdout, scratch);
-        self.stderr.read(needed.stderr, scratch);
+        for (output, needed_from, stderr) in [
+            (&mut self.stdout, needed.stdout, false),
+            (&mut self.stderr, needed.stderr, true),
+        ] {
+            output.read(needed_from, scratch, |offset, data| {
+                if self.is_logged {
+                    log.push(&self.id, stderr, Some(offset), data);
+                }
+            });
+        }
         if let Phase::Draining(status) | Phase::Lingering(status) = self.phase
             && self.stdout.is_complete()
             && self.stderr.is_complete()
@@ -306,6 +375,7 @@ impl Job {
         if self.ends_with_streams {
             if self.is_alive() {
                 let _ = sys::kill(self.pid, libc::SIGKILL);
+                self.kill_parent();
             }
             (self.timed_out, self.signal_at) = (true, None);
             return self.dismiss();
@@ -317,6 +387,7 @@ impl Job {
         };
         sys::kill_session(self.pid, signal);
         self.signal_at = if self.timed_out {
+            self.kill_parent();
             None
         } else {
             Instant::now().checked_add(KILL_DELAY)
@@ -325,9 +396,15 @@ impl Job {
     }
 
     /// Takes the output streams, which background processes may still hold.
-    pub(crate) fn take_outputs(&mut self) -> impl Iterator<Item = OwnedFd> {
-        [self.stdout.fd.take(), self.stderr.fd.take()]
-            .into_iter()
-            .flatten()
+    pub(crate) fn take_outputs(&mut self) -> Vec<Abandoned> {
+        let streams = [
+            (self.stdout.fd.take(), false),
+            (self.stderr.fd.take(), true),
+        ];
+        let abandon = |(fd, stderr): (Option<OwnedFd>, bool)| {
+            let (fd, job) = (fd?, self.id.clone());
+            Some(Abandoned { fd, job, stderr })
+        };
+        streams.into_iter().filter_map(abandon).collect()
     }
 }

@@ -43,5 +43,11 @@ pub const MAX_JOB_ID: usize = 128;
 pub const MAX_JOBS: usize = 1024;
 /// Limit of the number of a job's arguments, and of its environment variables.
 pub const MAX_STRINGS: usize = 16 * 1024;
+/// Limit of the bytes in init's log. Each piece counts with [`LOG_PIECE_OVERHEAD`] more.
+pub const MAX_LOG_BYTES: usize = 1024 * 1024;
+/// The memory that a piece of the log takes besides its data.
+pub const LOG_PIECE_OVERHEAD: usize = 64;
+/// Limit of the data in one piece of the log, in bytes.
+pub const MAX_LOG_PIECE: usize = 16 * 1024;
 /// Bytes of each output stream that init keeps for clients that attach again.
 pub const KEPT_OUTPUT_BYTES: usize = 1024 * 1024;

@@ -7,13 +7,16 @@
 //! Nothing inside the sandbox is trusted. Files are read with a limit and without waiting, and only
 //! a peer with the key is obeyed.
 //!
-//! As a job, the same program is the tool for file requests: see [`files`].
+//! As a job, the same program is the tool for file requests: see [`files`]. It is also the
+//! [`parent`] of every other job.
 
 mod connection;
 mod files;
 mod input_history;
 mod job;
+mod log;
 mod output_buffer;
+mod parent;
 mod server;
 mod spawn;
 mod sys;
@@ -33,8 +36,10 @@ const EXIT_CANNOT_LISTEN: u8 = 66;
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1);
-    if arguments.next().is_some_and(|first| first == "files") {
-        return files::run(&arguments.collect::<Vec<_>>());
+    match arguments.next().as_deref() {
+        Some("files") => return files::run(&arguments.collect::<Vec<_>>()),
+        Some("parent") => parent::run(),
+        _ => {}
     }
     // The host discards standard error, so each failure has its own exit code. The host does not
     // report these codes.

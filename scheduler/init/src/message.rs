@@ -6,11 +6,14 @@
 
 use crate::auth::Key;
 use crate::wire::{DecodeError, Message, decode_list};
-use crate::{MAX_DATA, MAX_JOB_ID, MAX_JOBS, MAX_STRINGS};
+use crate::{
+    LOG_PIECE_OVERHEAD, MAX_DATA, MAX_JOB_ID, MAX_JOBS, MAX_LOG_BYTES, MAX_LOG_PIECE, MAX_STRINGS,
+};
 use serde::{Deserialize, Serialize};
 
 /// Limit of user names, directories, errors and versions.
 const MAX_TEXT_BYTES: usize = 4096;
+const MAX_LOG_PIECES: usize = MAX_LOG_BYTES / LOG_PIECE_OVERHEAD;
 
 /// The set-up that init reads from its standard input.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,6 +105,9 @@ pub enum Request {
     Forget { job: String },
     /// Ask for the details of a job. Answered by [`Event::Job`].
     Describe { job: String },
+    /// Ask for the pieces of the log that are newer than a time. Answered by [`Event::Log`]. An
+    /// init without a log refuses this as [`ErrorKind::Invalid`].
+    ReadLog { after_us: u64 },
 }
 
 /// The exit status of a job.
@@ -135,6 +141,19 @@ pub struct JobDetails {
     pub stdin_len: u64,
     pub stdout_len: u64,
     pub stderr_len: u64,
+}
+
+/// Output of a job, or of a process that the job has left behind.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogPiece {
+    /// Microseconds since the Unix epoch. Each piece has a later time than the one before.
+    pub time_us: u64,
+    pub job: String,
+    pub stderr: bool,
+    /// Its offset in the job's stream. Output that came after the job's end has none.
+    pub offset: Option<u64>,
+    #[serde(with = "serde_bytes")]
+    pub data: Vec<u8>,
 }
 
 /// The reason why init refuses a request.
@@ -198,6 +217,8 @@ pub enum Event {
     Error { kind: ErrorKind, text: String },
     /// The details of one job.
     Job(JobDetails),
+    /// Pieces of the log, oldest first.
+    Log(#[serde(deserialize_with = "decode_list::<MAX_LOG_PIECES, _, _>")] Vec<LogPiece>),
 }
 
 impl Event {
@@ -234,6 +255,7 @@ impl Message for Request {
             | Self::Describe { job } => check_job_id(job),
             Self::Stdin { data, .. } => check_len(data, MAX_DATA),
             Self::Ping | Self::StdinClose | Self::Resize { .. } | Self::List => Ok(()),
+            Self::ReadLog { .. } => Ok(()),
         }
     }
 }
@@ -245,6 +267,9 @@ impl Message for Event {
             Self::Stdout { data, .. } | Self::Stderr { data, .. } => check_len(data, MAX_DATA),
             Self::Jobs(jobs) => jobs.iter().try_for_each(|job| check_job_id(&job.job)),
             Self::Job(details) => check_job_id(&details.request.job),
+            Self::Log(pieces) => pieces.iter().try_for_each(|piece| {
+                check_job_id(&piece.job).and(check_len(&piece.data, MAX_LOG_PIECE))
+            }),
             Self::Started { .. } | Self::Lost { .. } | Self::Exited { .. } | Self::Done => Ok(()),
         }
     }

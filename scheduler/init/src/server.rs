@@ -2,12 +2,13 @@
 //! it.
 
 use crate::connection::{Attachment, Connection};
-use crate::job::{Job, MAX_INPUT_BACKLOG, MAX_READS, NeededOffsets, Phase};
-use crate::spawn::{self, Defaults, StartFailure};
+use crate::job::{Abandoned, Job, MAX_INPUT_BACKLOG, MAX_READS, NeededOffsets, Phase};
+use crate::log::Log;
+use crate::spawn::{self, Defaults};
 use crate::sys;
 use std::io;
 use std::net::TcpListener;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, RawFd};
 use std::time::{Duration, Instant};
 use tidepool_init::auth::Key;
 use tidepool_init::message::{ErrorKind, Event, Request, Setup, SignalScope, SpawnRequest};
@@ -26,9 +27,9 @@ pub(crate) struct Server {
     listener: TcpListener,
     connections: Vec<Connection>,
     jobs: Vec<Job>,
-    /// Streams of ended jobs that background processes still hold. Their output is discarded, so
-    /// that these processes never block.
-    abandoned: Vec<OwnedFd>,
+    /// Their output goes only to the log, so that background processes never block.
+    abandoned: Vec<Abandoned>,
+    log: Log,
     scratch: Vec<u8>,
 }
 
@@ -56,6 +57,7 @@ impl Server {
             connections: Vec::new(),
             jobs: Vec::new(),
             abandoned: Vec::new(),
+            log: Log::default(),
             scratch: vec![0; MAX_DATA],
         }
     }
@@ -64,7 +66,7 @@ impl Server {
     pub(crate) fn run_once(&mut self) -> io::Result<()> {
         self.reap_children();
         self.accept_connections();
-        self.discard_abandoned_output();
+        self.log_abandoned_output();
         self.advance_jobs();
         self.serve_requests();
         // Again, since requests may have started jobs or brought input.
@@ -78,7 +80,17 @@ impl Server {
     }
 
     fn reap_children(&mut self) {
+        while let Some(pid) = sys::take_stopped() {
+            // A stopped parent would not pass the end of its job on.
+            if self.jobs.iter().any(|j| j.parent == Some(pid)) {
+                let _ = sys::kill(pid, libc::SIGCONT);
+            }
+        }
         while let Some(pid) = sys::peek_exited() {
+            // The pid of a job may still wait in its report.
+            for i in (0..self.jobs.len()).rev() {
+                self.check_start(i);
+            }
             let index = self.jobs.iter().position(|j| j.pid == pid && j.is_alive());
             if let Some(i) = index
                 && self.jobs[i].timed_out
@@ -89,33 +101,20 @@ impl Server {
             }
             let status = sys::reap(pid);
             if let Some(i) = index {
-                self.check_start(i);
-                // A job that failed to start has been removed.
-                if let Some(job) = self.jobs.iter_mut().find(|j| j.pid == pid && j.is_alive()) {
-                    job.handle_exit(status);
-                }
+                self.jobs[i].handle_exit(status);
+            } else if let Some(job) = self.jobs.iter_mut().find(|j| j.parent == Some(pid)) {
+                job.parent = None;
             }
         }
     }
 
     /// Reads a starting job's report. Returns true only if the start failed and the job is removed.
     fn check_start(&mut self, index: usize) -> bool {
-        let job = &mut self.jobs[index];
-        let Some(report) = &job.start_report else {
+        let Some(failure) = self.jobs[index].read_reports() else {
             return false;
         };
-        let mut bytes = [0; 8];
-        let Ok(n) = sys::read(report.as_raw_fd(), &mut bytes) else {
-            return false;
-        };
-        job.start_report = None;
-        let Some(failure) = StartFailure::decode(&bytes[..n]) else {
-            // A successful `exec` closes the pipe without a report.
-            job.phase = Phase::Running;
-            return false;
-        };
-        let text = failure.describe(&job.request.argv[0]);
         let job = self.jobs.remove(index);
+        let text = job.describe_failure(&failure);
         self.detach_all(&job.id, failure.kind(), &text);
         true
     }
@@ -151,13 +150,13 @@ impl Server {
         }
     }
 
-    fn discard_abandoned_output(&mut self) {
-        let scratch = &mut self.scratch;
-        self.abandoned.retain(|fd| {
+    fn log_abandoned_output(&mut self) {
+        let (scratch, log) = (&mut self.scratch, &mut self.log);
+        self.abandoned.retain(|stream| {
             for _ in 0..MAX_READS {
-                match sys::read(fd.as_raw_fd(), scratch) {
+                match sys::read(stream.fd.as_raw_fd(), scratch) {
                     Ok(0) => return false,
-                    Ok(_) => {}
+                    Ok(n) => log.push(&stream.job, stream.stderr, None, &scratch[..n]),
                     Err(_) => return true,
                 }
             }
@@ -188,10 +187,10 @@ impl Server {
             }
             let needed = self.find_needed_offsets(&self.jobs[i].id);
             let job = &mut self.jobs[i];
-            if job.is_running() && job.signal_at.is_some_and(|t| t <= now) {
+            if job.is_running() && !job.awaits_pid() && job.signal_at.is_some_and(|t| t <= now) {
                 job.signal_timeout();
             }
-            job.move_data(needed, &mut self.scratch);
+            job.move_data(needed, &mut self.scratch, &mut self.log);
             if matches!(job.phase, Phase::Finished(_)) {
                 self.abandoned.extend(job.take_outputs());
             }
@@ -265,6 +264,7 @@ impl Server {
             }
             Request::Signal { job, signal, scope } => self.signal_job(&job, signal, scope),
             Request::Forget { job } => self.forget_job(&job),
+            Request::ReadLog { after_us } => Reply::Event(Event::Log(self.log.read(after_us))),
             Request::Describe { job } => match self.find_job(&job) {
                 Some(index) => Reply::Event(Event::Job(self.jobs[index].describe())),
                 None => refuse(ErrorKind::NotFound, format!("no job {job:?}")),
@@ -371,6 +371,9 @@ impl Server {
                 Ok(())
             }
         };
+        if signal == libc::SIGKILL {
+            job.kill_parent();
+        }
         match sent {
             Ok(()) => Reply::Event(Event::Done),
             Err(e) => refuse(
@@ -389,6 +392,7 @@ impl Server {
         }
         let mut job = self.jobs.remove(index);
         self.abandoned.extend(job.take_outputs());
+        self.log.forget_job(id);
         self.detach_all(id, ErrorKind::NotFound, "the job was forgotten");
         Reply::Event(Event::Done)
     }
@@ -516,8 +520,8 @@ impl Server {
                 work.watch(fd.as_raw_fd(), libc::POLLOUT);
             }
         }
-        for fd in &self.abandoned {
-            work.watch(fd.as_raw_fd(), libc::POLLIN);
+        for stream in &self.abandoned {
+            work.watch(stream.fd.as_raw_fd(), libc::POLLIN);
         }
         work
     }

@@ -1,5 +1,6 @@
 //! The start of a job: its user, environment and streams, then fork and exec. `server` calls it.
 
+use crate::parent::{self, OWN_PATH};
 use crate::sys;
 use crate::users::{self, Identity};
 use std::ffi::{CString, OsString};
@@ -21,12 +22,17 @@ pub(crate) struct Defaults {
 
 /// A forked job: its process and our ends of its streams.
 pub(crate) struct Spawned {
+    /// The child of init. It is the job's parent if [`Report::Pid`] comes.
     pub(crate) pid: libc::pid_t,
+    /// The working directory, for error messages.
+    pub(crate) cwd: String,
+    /// Init runs this program itself, as its file tool.
+    pub(crate) is_own_program: bool,
     pub(crate) stdin: Option<OwnedFd>,
     pub(crate) stdout: OwnedFd,
     /// Absent for a job on a terminal, whose output is one stream.
     pub(crate) stderr: Option<OwnedFd>,
-    /// Ends without a byte once the program runs, or carries a [`StartFailure`] in eight bytes.
+    /// Carries [`Report`]s of eight bytes each, and ends once the program runs.
     pub(crate) start_report: OwnedFd,
 }
 
@@ -77,15 +83,28 @@ pub(crate) struct StartFailure {
     errno: i32,
 }
 
-impl StartFailure {
+/// A message of a new job to init.
+pub(crate) enum Report {
+    Pid(libc::pid_t),
+    Failure(StartFailure),
+}
+
+/// Stands in place of a step in a [`Report::Pid`].
+const PID_MARK: u32 = u32::MAX;
+
+impl Report {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (step, errno) = bytes.split_at_checked(4)?;
-        Some(Self {
-            step: u32::from_le_bytes(step.try_into().ok()?),
-            errno: i32::from_le_bytes(errno.get(..4)?.try_into().ok()?),
+        let (step, value) = bytes.split_at_checked(4)?;
+        let value = i32::from_le_bytes(value.get(..4)?.try_into().ok()?);
+        Some(match u32::from_le_bytes(step.try_into().ok()?) {
+            // Init signals this pid, so it must not stand for several processes, or for init.
+            PID_MARK if value > 1 => Self::Pid(value),
+            step => Self::Failure(StartFailure { step, errno: value }),
         })
     }
+}
 
+impl StartFailure {
     pub(crate) fn kind(&self) -> ErrorKind {
         match (self.step == Step::Exec as u32, self.errno) {
             (true, libc::ENOENT | libc::ENOTDIR) => ErrorKind::ProgramNotFound,
@@ -95,13 +114,18 @@ impl StartFailure {
         }
     }
 
-    pub(crate) fn describe(&self, program: &[u8]) -> String {
+    pub(crate) fn describe(&self, program: &[u8], cwd: &str) -> String {
         let task = STEP_TEXTS
             .get(self.step as usize)
             .copied()
             .unwrap_or("start");
         let why = io::Error::from_raw_os_error(self.errno);
-        format!("cannot {task} {}: {why}", String::from_utf8_lossy(program))
+        let program = String::from_utf8_lossy(program);
+        if self.step == Step::Directory as u32 {
+            // The host knows this refusal by its beginning and its end, so both must fit.
+            return format!("cannot {task} {program:.256}: {cwd:.512}: {why}");
+        }
+        format!("cannot {task} {program}: {why}")
     }
 }
 
@@ -243,9 +267,14 @@ pub(crate) fn spawn(request: &SpawnRequest, defaults: &Defaults) -> Result<Spawn
         start_report: report,
     };
     let pid = sys::fork().map_err(|e| Refusal::failed(format!("cannot fork: {e}")))?;
+    let is_own_program = program == OWN_PATH.to_bytes();
     if pid == 0 {
+        if !is_own_program && parent::fork_job() {
+            send_report(&plan, PID_MARK, std::process::id() as i32);
+        }
         run_child(&plan);
     }
+    let cwd = plan.cwd.to_string_lossy().into_owned();
     drop(plan);
     let [stdin, stdout, stderr] = ours;
     for fd in [
@@ -262,6 +291,8 @@ pub(crate) fn spawn(request: &SpawnRequest, defaults: &Defaults) -> Result<Spawn
     let stdout = stdout.ok_or_else(|| Refusal::failed("the job has no output stream".into()))?;
     Ok(Spawned {
         pid,
+        cwd,
+        is_own_program,
         stdin,
         stdout,
         stderr,
@@ -317,11 +348,14 @@ fn run_child(plan: &ChildPlan) -> ! {
         Ok(never) => match never {},
         Err(e) => e,
     };
-    let mut message = (step as u32).to_le_bytes().to_vec();
-    message.extend_from_slice(&error.raw_os_error().unwrap_or(libc::EIO).to_le_bytes());
-    let _ = sys::write(std::os::fd::AsFd::as_fd(&plan.start_report), &message);
+    send_report(plan, step as u32, error.raw_os_error().unwrap_or(libc::EIO));
     // SAFETY: ends this child without running the parent's clean-up.
     unsafe { libc::_exit(127) }
+}
+
+fn send_report(plan: &ChildPlan, step: u32, value: i32) {
+    let message = [step.to_le_bytes(), value.to_le_bytes()].concat();
+    let _ = sys::write(std::os::fd::AsFd::as_fd(&plan.start_report), &message);
 }
 
 fn start_program(plan: &ChildPlan) -> Result<std::convert::Infallible, (Step, io::Error)> {
@@ -427,11 +461,13 @@ mod tests {
     #[test]
     fn start_failure_names_step_program_and_error() {
         let bytes = [4u32.to_le_bytes(), 2i32.to_le_bytes()].concat();
-        let text = StartFailure::decode(&bytes).map(|f| f.describe(b"nope"));
+        let Some(Report::Failure(failure)) = Report::decode(&bytes) else {
+            panic!("no failure");
+        };
         assert_eq!(
-            text.as_deref(),
-            Some("cannot run nope: No such file or directory (os error 2)")
+            failure.describe(b"nope", "/"),
+            "cannot run nope: No such file or directory (os error 2)"
         );
-        assert!(StartFailure::decode(&bytes[..7]).is_none());
+        assert!(Report::decode(&bytes[..7]).is_none());
     }
 }

@@ -138,11 +138,19 @@ pub(crate) fn wait_ready(
 
 /// Returns an ended child that [`reap`] has not reaped yet.
 pub(crate) fn peek_exited() -> Option<libc::pid_t> {
+    find_child(libc::WEXITED | libc::WNOWAIT)
+}
+
+/// Returns a child that a signal has stopped since the last call.
+pub(crate) fn take_stopped() -> Option<libc::pid_t> {
+    find_child(libc::WSTOPPED)
+}
+
+fn find_child(flags: libc::c_int) -> Option<libc::pid_t> {
     // SAFETY: `info` is a plain C structure for which zero is valid; the call fills it in.
     unsafe {
         let mut info: libc::siginfo_t = std::mem::zeroed();
-        let flags = libc::WEXITED | libc::WNOHANG | libc::WNOWAIT;
-        let r = libc::waitid(libc::P_ALL, 0, &mut info, flags);
+        let r = libc::waitid(libc::P_ALL, 0, &mut info, flags | libc::WNOHANG);
         (r == 0 && info.si_pid() != 0).then(|| info.si_pid())
     }
 }

@@ -37,7 +37,7 @@ pub fn encode_request(request: &Request) -> Option<Vec<u8>> {
         }
         Request::List => vec![vec![7]],
         Request::Forget { job } => vec![vec![8], encode_bytes(job)],
-        Request::Describe { .. } => return None,
+        Request::Describe { .. } | Request::ReadLog { .. } => return None,
     };
     Some(fields.concat())
 }

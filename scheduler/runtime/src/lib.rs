@@ -115,7 +115,9 @@ pub use shortcuts::{Shortcut, Shortcuts};
 pub use tidepool_init::PORT as INIT_PORT;
 pub use tidepool_init::WITHOUT_LOGIN;
 pub use tidepool_init::auth::Key;
-pub use tidepool_init::message::{ErrorKind, ExitStatus, JobDetails, JobInfo, SignalScope};
+pub use tidepool_init::message::{
+    ErrorKind, ExitStatus, JobDetails, JobInfo, LogPiece, SignalScope,
+};
 pub use total_memory::TotalMemory;
 
 /// The static init program of sandboxes, built together with this crate.

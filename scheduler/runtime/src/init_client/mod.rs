@@ -15,7 +15,9 @@ use connection::{Address, Connection, init_error, send_signal};
 use std::sync::Arc;
 use tidepool_init::MAX_DATA;
 use tidepool_init::auth::Key;
-use tidepool_init::message::{Event, JobDetails, JobInfo, Request, SignalScope, SpawnRequest};
+use tidepool_init::message::{
+    Event, JobDetails, JobInfo, LogPiece, Request, SignalScope, SpawnRequest,
+};
 use tokio::net::TcpStream;
 
 /// A command to run in a sandbox.
@@ -74,6 +76,14 @@ impl InitClient {
         let job = job.to_owned();
         match self.ask(Request::Describe { job }).await? {
             Event::Job(details) => Ok(details),
+            other => Err(unexpected_answer(&other)),
+        }
+    }
+
+    /// Returns the pieces of init's log that are newer than `after_us`.
+    pub async fn read_log(&self, after_us: u64) -> Result<Vec<LogPiece>> {
+        match self.ask(Request::ReadLog { after_us }).await? {
+            Event::Log(pieces) => Ok(pieces),
             other => Err(unexpected_answer(&other)),
         }
     }

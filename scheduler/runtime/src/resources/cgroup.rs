@@ -302,6 +302,15 @@ impl Cgroups {
         Ok(())
     }
 
+    pub(crate) fn read_memory_limit(&self, cgroup: &str) -> Option<u64> {
+        let read = |file| self.read_number(cgroup, file, "");
+        read("memory.limit_in_bytes").or_else(|| read("memory.max"))
+    }
+
+    pub(crate) fn lift_cpu_limit(&self, cgroup: &str) -> Result<()> {
+        self.write_settings(cgroup, &[("cpu.cfs_quota_us", "-1"), ("cpu.max", "max")])
+    }
+
     /// Limits the CPU time of a cgroup, in thousandths of a CPU.
     pub(crate) fn set_cpu_limit(&self, cgroup: &str, millis: u32) -> Result<()> {
         // Version 1 refuses a quota above that of a parent, and such a limit would never apply.

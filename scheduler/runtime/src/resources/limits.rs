@@ -28,6 +28,29 @@ impl Resources {
         spec.cpu_millis.map_or(Ok(()), limit_cpu)
     }
 
+    /// Gives a running sandbox the limits of `spec`. A higher memory limit that its restore needed
+    /// stays, until [`Self::lower_memory_limit`] succeeds.
+    pub async fn change_limits(&self, name: &SandboxName, spec: &SandboxSpec) -> Result<()> {
+        let (this, name, spec) = (self.clone(), name.clone(), spec.clone());
+        blocking(move || {
+            let (cgroups, cgroup) = (&this.cgroups, this.load_running(&name)?.cgroup);
+            if let Some(millis) = spec.cpu_millis {
+                cgroups.lift_cpu_limit(&cgroup)?;
+                cgroups.set_cpu_limit(&cgroup, millis)?;
+            }
+            let Some((limit, pids)) = spec.memory_bytes.zip(spec.pids) else {
+                return Ok(());
+            };
+            let mut memory_bytes = limit;
+            if this.read_due_memory_limit(&name).is_some() {
+                this.note_due_memory_limit(&name, limit)?;
+                memory_bytes = limit.max(cgroups.read_memory_limit(&cgroup).unwrap_or(0));
+            }
+            cgroups.set_limits(&cgroup, TotalLimits { memory_bytes, pids })
+        })
+        .await
+    }
+
     /// Notes the own memory limit of a sandbox that has a higher one for now.
     pub(crate) fn note_due_memory_limit(&self, name: &SandboxName, limit: u64) -> Result<()> {
         let due = self.records.dir(name).join(DUE_LIMIT_FILE);

@@ -7,8 +7,8 @@
 //! Nothing inside the sandbox is trusted. Files are read with a limit and without waiting, and only
 //! a peer with the key is obeyed.
 //!
-//! As a job, the same program is the tool for file requests: see [`files`]. It is also the
-//! [`parent`] of every other job.
+//! As a job, the same program is the tool for file requests: see [`files`] and [`ssh`]. It is also
+//! the [`parent`] of every other job.
 
 mod connection;
 mod files;
@@ -19,6 +19,7 @@ mod output_buffer;
 mod parent;
 mod server;
 mod spawn;
+mod ssh;
 mod sys;
 mod users;
 
@@ -37,7 +38,10 @@ const EXIT_CANNOT_LISTEN: u8 = 66;
 fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1);
     match arguments.next().as_deref() {
-        Some("files") => return files::run(&arguments.collect::<Vec<_>>()),
+        Some("files") => {
+            let arguments = Vec::from_iter(arguments);
+            return ssh::run(&arguments).unwrap_or_else(|| files::run(&arguments));
+        }
         Some("parent") => parent::run(),
         _ => {}
     }

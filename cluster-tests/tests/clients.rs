@@ -40,6 +40,11 @@ fn e2b_javascript_sdk_runs_unchanged_while_sandboxes_and_hosts_die() {
 }
 
 #[test]
+fn openssh_rsync_and_mcp_clients_work_while_hosts_die() {
+    run_suite("cluster-tests/access/test", &[]);
+}
+
+#[test]
 fn filtered_sandboxes_keep_to_rules_hide_secrets_and_write_once() {
     let mut suite = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/egress/test"));
     suite.arg(tidepool_cluster_tests::program("tidepool-host").with_file_name(""));

@@ -24,7 +24,8 @@ const SHELL_TOOLS: [(&str, &str); 7] = [
 ];
 
 impl Script {
-    /// Reads one command a line. Empty lines are left out.
+    /// Reads one command a line. Empty lines are left out. A line `mcp__SERVER__TOOL JSON` calls
+    /// that tool instead of the shell.
     pub fn parse(text: &str) -> Self {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
         Self(lines.map(str::to_owned).collect())
@@ -36,6 +37,15 @@ impl Script {
         let Some(command) = self.0.get(number) else {
             return Step::End;
         };
+        let id = format!("call_{number}");
+        if let Some((tool, arguments)) = parse_mcp_call(command) {
+            let tool = tool.to_owned();
+            return Step::Run(ToolCall {
+                id,
+                tool,
+                arguments,
+            });
+        }
         let offered = api.list_tools(request);
         let tool = SHELL_TOOLS
             .iter()
@@ -52,11 +62,16 @@ impl Script {
             arguments["description"] = "next step".into();
         }
         Step::Run(ToolCall {
-            id: format!("call_{number}"),
+            id,
             tool: tool.to_owned(),
             arguments,
         })
     }
+}
+
+fn parse_mcp_call(line: &str) -> Option<(&str, Value)> {
+    let (tool, arguments) = line.split_once(' ').filter(|_| line.starts_with("mcp__"))?;
+    Some((tool, serde_json::from_str(arguments).ok()?))
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use crate::commands::files::{CopyArgs, ListArgs};
 use crate::commands::gc::GcCommand;
 use crate::commands::host::HostCommand;
 use crate::commands::image::ImageCommand;
+use crate::commands::mcp::{self, McpArgs};
 use crate::commands::node::NodeArgs;
 use crate::commands::port::PortArgs;
 use crate::commands::restore::{ForkArgs, RestoreArgs, RollbackArgs};
@@ -25,6 +26,7 @@ use crate::commands::run::RunArgs;
 use crate::commands::sandbox::SandboxCommand;
 use crate::commands::scrub::ScrubCommand;
 use crate::commands::secret::SecretCommand;
+use crate::commands::ssh::{self, SshArgs};
 use crate::commands::status::StatusArgs;
 use crate::commands::team::{self, TeamCommand};
 use crate::commands::token::{self, TokenCommand};
@@ -127,6 +129,12 @@ pub(crate) enum Command {
     /// Forward a local port to a server in a sandbox
     #[command(after_help = help::PORT_AFTER)]
     Port(PortArgs),
+    /// Log in to a sandbox with SSH, or set up ssh, scp, sftp and rsync for all sandboxes
+    #[command(after_help = ssh::AFTER_HELP)]
+    Ssh(SshArgs),
+    /// Serve a team's sandboxes to a model, as tools of the Model Context Protocol
+    #[command(after_help = mcp::AFTER_HELP)]
+    Mcp(McpArgs),
     /// Show a live table of the running sandboxes with their turns and delays
     #[command(after_help = help::TOP_AFTER)]
     Top(TopArgs),

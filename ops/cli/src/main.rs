@@ -83,11 +83,17 @@ async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
     match cli.command {
         Command::Exec(args) => return exec::run(&client, ui, args).await,
         Command::Run(args) => return commands::run::run(*args, &client, ui).await,
+        Command::Ssh(args) => {
+            let (socket, hosts) = (&cli.global.socket, &cli.global.hosts);
+            let options = commands::ssh::list_proxy_options(socket, hosts, team.as_deref());
+            let done = commands::ssh::run(args, &options, &client, ui).await;
+            return done.map(|()| 0);
+        }
         _ => {}
     }
     let mut signals = signals::Signals::new()?;
     let on_signal = match &cli.command {
-        Command::Console(_) => Ok(0),
+        Command::Console(_) | Command::Mcp(_) => Ok(0),
         // A signal is the usual end of these commands, so it needs no message.
         Command::Port(_) | Command::Top(_) => Ok(failure::CANCELLED_CODE),
         Command::Events(args) if args.follow => Ok(failure::CANCELLED_CODE),
@@ -126,6 +132,7 @@ async fn dispatch(
         Command::Ls(args) => commands::files::list(args, client, ui).await,
         Command::Port(args) => commands::port::run(args, client, ui).await,
         Command::Console(args) => commands::console::run(args, client, ui).await,
+        Command::Mcp(args) => commands::mcp::run(args, team, client, ui).await,
         Command::Top(args) => commands::top::run(args, client, ui).await,
         Command::Status(args) => commands::status::run(args, client, ui).await,
         Command::Events(args) => commands::events::run(args, client, ui).await,
@@ -142,7 +149,7 @@ async fn dispatch(
             clap_complete::generate(shell, &mut Cli::command(), "tidepool", &mut script);
             ui.print_data(&script)
         }
-        Command::Exec(_) | Command::Run(_) => {
+        Command::Exec(_) | Command::Run(_) | Command::Ssh(_) => {
             Err(Failure::failed("exec does not run through dispatch"))
         }
     }

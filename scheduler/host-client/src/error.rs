@@ -3,8 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use tidepool_proto::ErrorKind;
 use tidepool_proto::api::ApiError;
+use tidepool_proto::{ErrorKind, ErrorReason};
 
 pub(crate) type Result<T> = std::result::Result<T, ClientError>;
 
@@ -52,8 +52,26 @@ pub enum ClientError {
 impl ClientError {
     /// Returns whether the same request may succeed later, for example after a failover.
     pub fn may_pass(&self) -> bool {
-        let is_of_file = matches!(self, Self::Api { errno: Some(_), .. });
-        !is_of_file && matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::Fenced)
+        !self.is_of_file() && matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::Fenced)
+    }
+
+    /// Like [`Self::may_pass`], without the failures that last until somebody acts.
+    pub fn ends_with_failover(&self) -> bool {
+        use ErrorReason::{Dead, NoRoom, OutOfMemory, Stranded};
+        self.may_pass() && !matches!(self.reason(), Some(Dead | NoRoom | OutOfMemory | Stranded))
+    }
+
+    /// Returns whether the file system of a sandbox has refused the request.
+    pub fn is_of_file(&self) -> bool {
+        matches!(self, Self::Api { errno: Some(_), .. })
+    }
+
+    /// Returns the cause that the host has named, if any.
+    pub fn reason(&self) -> Option<ErrorReason> {
+        match self {
+            Self::Api { error, .. } => error.reason,
+            _ => None,
+        }
     }
 
     /// Returns the kind, which tells the caller how to react.

@@ -40,5 +40,5 @@ pub use client::{ACTOR, FORWARDED, HostClient, TEAM, TOKEN, TOKEN_ID};
 pub use connection::{Connection, Tunnel};
 pub use endpoint::{Certificate, Detour, Endpoint};
 pub use error::ClientError;
-pub use response::{Download, Events, MAX_DOCUMENT};
-pub use retry::{Notice, Retry, generate_key};
+pub use response::{Download, Events, MAX_DOCUMENT, read_start};
+pub use retry::{Notice, Retry, generate_key, outlast_failover};

@@ -71,6 +71,18 @@ impl<T: DeserializeOwned> Events<T> {
     }
 }
 
+/// Returns the first `max` bytes of a download, or all if it is shorter.
+pub async fn read_start(mut download: Download, max: usize) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    while bytes.len() < max
+        && let Some(piece) = download.next().await
+    {
+        bytes.extend_from_slice(&piece.map_err(|e| ClientError::Lost(e.to_string()))?);
+    }
+    bytes.truncate(max);
+    Ok(bytes)
+}
+
 pub(crate) fn stream_bytes(response: Response<Incoming>) -> Download {
     let bytes = response.into_body().into_data_stream();
     bytes.map_err(io::Error::other).boxed()

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tidepool_proto::ErrorReason;
 use tidepool_proto::api::Progress;
 use tokio::time::Instant;
 
@@ -14,6 +15,8 @@ const MAX_HANDOVERS: u32 = 20;
 const HANDOVER_PAUSE: Duration = Duration::from_millis(100);
 /// How long a request waits for the cluster. A failover takes some seconds.
 const PATIENCE: Duration = Duration::from_secs(120);
+/// A request that was followed for so long had reached its sandbox.
+const STEADY_TIME: Duration = Duration::from_secs(10);
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
@@ -54,6 +57,14 @@ impl Retry {
         })
     }
 
+    /// Forgets the earlier failures of [`Self::until_available`] if the last try, which began at
+    /// `since`, has lasted. A long command may see any number of failovers.
+    pub fn renew_after_success(&mut self, since: std::time::Instant) {
+        if since.elapsed() >= STEADY_TIME {
+            *self = Self::until_available();
+        }
+    }
+
     /// Counts a failure. Returns false if there shall be no further try, and pauses otherwise.
     pub async fn wait_for_next(&mut self) -> bool {
         let Some(pause) = self.count_failure(Instant::now()) else {
@@ -73,6 +84,24 @@ impl Retry {
                 let this_pause = std::mem::replace(pause, MAX_PAUSE.min(*pause * 2));
                 (now <= *until.get_or_insert(now + PATIENCE)).then_some(this_pause)
             }
+        }
+    }
+}
+
+/// Repeats work that is safe to repeat for two minutes, while a failover or the team's rate of
+/// requests holds it up. A dead sandbox is a failure at once.
+pub async fn outlast_failover<T, F>(mut attempt: impl FnMut() -> F) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    let mut retry = Retry::until_available();
+    loop {
+        let error = match attempt().await {
+            Err(e) if e.ends_with_failover() || e.reason() == Some(ErrorReason::RateLimited) => e,
+            done => return done,
+        };
+        if !retry.wait_for_next().await {
+            return Err(error);
         }
     }
 }
@@ -116,6 +145,11 @@ impl HostClient {
             }
             on_notice(Notice::Repeated(why));
         }
+    }
+
+    /// As [`Self::ask`], with the repetitions of [`outlast_failover`].
+    pub async fn ask_through_failover<T>(&self, call: &Call<T>) -> Result<T> {
+        outlast_failover(|| self.ask(call)).await
     }
 
     /// As [`Self::ask`], for a call that is safe to repeat. Repeats the call for two minutes while

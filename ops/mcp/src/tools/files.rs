@@ -1,0 +1,244 @@
+//! Tools that list, read, write and edit the files of a sandbox.
+
+use std::sync::LazyLock;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tidepool_basics::keyed_locks::KeyedLocks;
+use tidepool_host_client::{calls, outlast_failover, read_start};
+use tidepool_proto::api::files::{FileInfo, FileQuery};
+
+use crate::tool::{Caller, Effect, Result, Tool, build_list, choose_key, refuse};
+
+/// The most bytes that one call reads.
+const MAX_READ_BYTES: usize = 48 << 10;
+/// The most bytes of a file that is written or edited.
+const MAX_FILE_BYTES: usize = 4 << 20;
+
+/// By the ids of sandboxes. Models send several edits of one file at once, and each edit must read
+/// the result of the last.
+static EDITS: LazyLock<KeyedLocks> = LazyLock::new(KeyedLocks::default);
+
+fn build_query(path: String, service: Option<String>) -> FileQuery {
+    FileQuery {
+        path,
+        service,
+        ..FileQuery::default()
+    }
+}
+
+/// Reads one byte more than `limit` if the file has it, so that the caller knows of a rest.
+async fn read(caller: &Caller, sandbox: &str, query: &FileQuery, limit: usize) -> Result<Vec<u8>> {
+    let call = &calls::read_file(sandbox, query);
+    let attempt = || async move { read_start(caller.host.ask(call).await?, limit + 1).await };
+    outlast_failover(attempt).await
+}
+
+async fn write(caller: &Caller, sandbox: &str, query: &FileQuery, data: Vec<u8>) -> Result<Value> {
+    check_size(data.len())?;
+    let call = calls::write_file(sandbox, query, data.into());
+    let written = caller.ask(call).await?;
+    Ok(json!({"path": written.path, "bytes": written.bytes}))
+}
+
+fn check_size(bytes: usize) -> Result<()> {
+    if bytes > MAX_FILE_BYTES {
+        let text = format!("the file has over {MAX_FILE_BYTES} bytes; change it with run_command");
+        return Err(refuse(text));
+    }
+    Ok(())
+}
+
+/// Lists a directory of a sandbox.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ListFiles {
+    /// The name of the sandbox.
+    sandbox: String,
+    /// Absolute, or relative to the sandbox's working directory.
+    path: String,
+    /// The number of levels to list. Default: 1.
+    depth: Option<u32>,
+    /// The container, if the sandbox has several services.
+    service: Option<String>,
+}
+
+impl Tool for ListFiles {
+    const NAME: &'static str = "list_files";
+    const EFFECT: Effect = Effect::Reads;
+
+    async fn call(self, caller: &Caller) -> Result<Value> {
+        let query = FileQuery {
+            depth: self.depth,
+            ..build_query(self.path, self.service)
+        };
+        let files = caller.ask(calls::list_dir(&self.sandbox, &query)).await?;
+        Ok(build_list("files", &files, describe_file))
+    }
+}
+
+fn describe_file(file: &FileInfo) -> Value {
+    let mut described = json!({"path": file.path, "mode": file.format_mode(), "bytes": file.bytes});
+    if let Some(link) = &file.link {
+        described["link"] = link.as_str().into();
+    }
+    described
+}
+
+/// Reads up to 48 KiB of a file in a sandbox. The result has `text`, or `base64` if the bytes are
+/// not UTF-8. If the file goes on, the result has the `next_offset` for a further call.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ReadFile {
+    /// The name of the sandbox.
+    sandbox: String,
+    /// Absolute, or relative to the sandbox's working directory.
+    path: String,
+    /// The first byte to read. Default: 0.
+    offset: Option<u64>,
+    /// The container, if the sandbox has several services.
+    service: Option<String>,
+}
+
+impl Tool for ReadFile {
+    const NAME: &'static str = "read_file";
+    const EFFECT: Effect = Effect::Reads;
+
+    async fn call(self, caller: &Caller) -> Result<Value> {
+        let query = FileQuery {
+            offset: self.offset,
+            ..build_query(self.path, self.service)
+        };
+        let bytes = read(caller, &self.sandbox, &query, MAX_READ_BYTES).await?;
+        Ok(describe_page(&bytes, self.offset.unwrap_or(0)))
+    }
+}
+
+/// Describes the first [`MAX_READ_BYTES`] of `bytes`, which begin at `offset` of their file.
+fn describe_page(bytes: &[u8], offset: u64) -> Value {
+    let mut page = &bytes[..bytes.len().min(MAX_READ_BYTES)];
+    if let Err(e) = std::str::from_utf8(page)
+        && e.error_len().is_none()
+        && page.len() < bytes.len()
+    {
+        // The page would end within a character.
+        page = &page[..e.valid_up_to()];
+    }
+    let mut result = match std::str::from_utf8(page) {
+        Ok(text) => json!({"text": text}),
+        Err(_) => json!({"base64": STANDARD.encode(page)}),
+    };
+    if page.len() < bytes.len() {
+        result["next_offset"] = offset.saturating_add(page.len() as u64).into();
+    }
+    result
+}
+
+/// Creates or replaces a file in a sandbox, with any missing directories above it.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct WriteFile {
+    /// The name of the sandbox.
+    sandbox: String,
+    /// Absolute, or relative to the sandbox's working directory.
+    path: String,
+    /// The whole content of the file, at most 4 MiB.
+    content: String,
+    /// The content is base64, and the file gets the decoded bytes.
+    #[serde(default)]
+    is_base64: bool,
+    /// The container, if the sandbox has several services.
+    service: Option<String>,
+    /// A call that repeats this key writes nothing.
+    key: Option<String>,
+}
+
+impl Tool for WriteFile {
+    const NAME: &'static str = "write_file";
+    const EFFECT: Effect = Effect::Replaces;
+
+    async fn call(self, caller: &Caller) -> Result<Value> {
+        let data = if self.is_base64 {
+            let decoded = STANDARD.decode(&self.content);
+            decoded.map_err(|e| refuse(format!("the content is not base64: {e}")))?
+        } else {
+            self.content.into_bytes()
+        };
+        let query = FileQuery {
+            key: choose_key(self.key),
+            ..build_query(self.path, self.service)
+        };
+        write(caller, &self.sandbox, &query, data).await
+    }
+}
+
+/// Replaces one passage of a text file in a sandbox.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct EditFile {
+    /// The name of the sandbox.
+    sandbox: String,
+    /// Absolute, or relative to the sandbox's working directory.
+    path: String,
+    /// The passage, which must occur exactly once in the file.
+    old_text: String,
+    /// The text that takes its place.
+    new_text: String,
+    /// The container, if the sandbox has several services.
+    service: Option<String>,
+}
+
+impl Tool for EditFile {
+    const NAME: &'static str = "edit_file";
+    const EFFECT: Effect = Effect::Replaces;
+
+    async fn call(self, caller: &Caller) -> Result<Value> {
+        let sandbox = caller.ask(calls::show_sandbox(&self.sandbox)).await?;
+        let id = sandbox.id.to_string();
+        let _alone = EDITS.lock(&id).await;
+        let mut query = build_query(self.path, self.service);
+        let bytes = read(caller, &id, &query, MAX_FILE_BYTES).await?;
+        check_size(bytes.len())?;
+        let text = String::from_utf8(bytes);
+        let text = text.map_err(|e| refuse(format!("the file is not UTF-8: {e}")))?;
+        let edited = replace_once(&text, &self.old_text, &self.new_text)?;
+        query.key = choose_key(None);
+        write(caller, &id, &query, edited.into_bytes()).await
+    }
+}
+
+fn replace_once(text: &str, old: &str, new: &str) -> Result<String> {
+    match (text.find(old), text.rfind(old)) {
+        (None, _) => Err(refuse("old_text is not in the file; read the file again")),
+        (first, last) if first == last => Ok(text.replacen(old, new, 1)),
+        _ => Err(refuse(
+            "old_text is in the file more than once; add the lines around it",
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn page_ends_between_characters_and_other_bytes_are_base64() {
+        let text = format!("a{}", "é".repeat(MAX_READ_BYTES / 2));
+        let page = describe_page(text.as_bytes(), 10);
+        assert_eq!(page["text"], text[..MAX_READ_BYTES - 1]);
+        assert_eq!(page["next_offset"], 10 + MAX_READ_BYTES - 1);
+        assert_eq!(describe_page(b"a\xc3", 0), json!({"base64": "YcM="}));
+        assert_eq!(describe_page(b"", 0), json!({"text": ""}));
+    }
+
+    #[test]
+    fn passage_must_occur_exactly_once() {
+        assert_eq!(replace_once("a b a", "b", "c").unwrap(), "a c a");
+        for (text, old) in [("a b a", "a"), ("aaa", "aa"), ("a", "b"), ("a", "")] {
+            assert!(replace_once(text, old, "c").is_err(), "{old:?} in {text}");
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! One SSH connection: the login, the replies to requests, and a task for each channel.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use russh::keys::PrivateKey;
+use russh::keys::ssh_key::private::Ed25519Keypair;
+use russh::server::{Auth, ChannelOpenHandle, Config, Handler, Msg, Session};
+use russh::{Channel, ChannelId, Pty};
+use tidepool_host_client::ClientError;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::channel::{Backlog, ClientChannel};
+use crate::login::{Destination, Login};
+use crate::ports::{Listener, check_address, forward_inward};
+use crate::session::{SFTP, serve_session};
+
+/// The input that a client may send without waiting. The way to it is only a pipe.
+const WINDOW_BYTES: u32 = 512 << 10;
+/// With a large backlog, the client may send so much for each pause. `russh` cannot close a window.
+const SLOW_WINDOW_BYTES: u32 = 256;
+const SLOW_PAUSE: Duration = Duration::from_millis(20);
+
+/// The reason why a connection has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum SshError {
+    /// The sandbox is out of reach, or has no such user.
+    #[error(transparent)]
+    Login(#[from] ClientError),
+    #[error("the SSH connection has failed: {0}")]
+    Protocol(#[from] russh::Error),
+}
+
+/// Serves the client at the other end of `stream`, until it leaves.
+///
+/// It asks the client for no credential, so `stream` must lead to a process of the same user.
+pub async fn serve(
+    to: Destination,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> Result<(), SshError> {
+    let key = Ed25519Keypair::from_seed(&rand::random::<[u8; 32]>());
+    let config = Config {
+        keys: vec![PrivateKey::from(key)],
+        window_size: WINDOW_BYTES,
+        event_buffer_size: 64,
+        inactivity_timeout: None,
+        ..Config::default()
+    };
+    let connection = Connection {
+        to,
+        login: None,
+        backlog: Backlog::default(),
+        listeners: HashMap::new(),
+    };
+    let running = russh::server::run_stream(Arc::new(config), stream, connection).await?;
+    match running.await {
+        // Clients leave without a word, for example at Ctrl-C.
+        Err(SshError::Protocol(russh::Error::IO(_))) => Ok(()),
+        ended => ended,
+    }
+}
+
+struct Connection {
+    to: Destination,
+    login: Option<Arc<Login>>,
+    backlog: Backlog,
+    /// The ports of `ssh -R`.
+    listeners: HashMap<u32, AbortOnDropHandle<()>>,
+}
+
+impl Connection {
+    fn login(&self) -> Result<Arc<Login>, russh::Error> {
+        self.login.clone().ok_or(russh::Error::NotAuthenticated)
+    }
+}
+
+/// Each request of a session also reaches that channel's task, which carries it out.
+impl Handler for Connection {
+    type Error = SshError;
+
+    async fn auth_none(&mut self, user: &str) -> Result<Auth, SshError> {
+        self.login = Some(Arc::new(Login::open(self.to.clone(), user).await?));
+        Ok(Auth::Accept)
+    }
+
+    async fn channel_open_session(
+        &mut self,
+        channel: Channel<Msg>,
+        reply: ChannelOpenHandle,
+        _: &mut Session,
+    ) -> Result<(), SshError> {
+        let channel = ClientChannel::new(channel, self.backlog.clone());
+        tokio::spawn(serve_session(self.login()?, channel));
+        reply.accept().await;
+        Ok(())
+    }
+
+    async fn channel_open_direct_tcpip(
+        &mut self,
+        channel: Channel<Msg>,
+        host: &str,
+        port: u32,
+        _: &str,
+        _: u32,
+        reply: ChannelOpenHandle,
+        _: &mut Session,
+    ) -> Result<(), SshError> {
+        let (login, backlog) = (self.login()?, self.backlog.clone());
+        let address = (host.to_owned(), port);
+        tokio::spawn(forward_inward(login, address, (channel, reply), backlog));
+        Ok(())
+    }
+
+    async fn tcpip_forward(
+        &mut self,
+        host: &str,
+        port: &mut u32,
+        session: &mut Session,
+    ) -> Result<bool, SshError> {
+        let (login, wished) = (self.login()?, *port);
+        let open = async move { Listener::open(login, check_address(host, wished)?).await };
+        match open.await {
+            Ok(listener) => {
+                *port = listener.port.into();
+                let served = listener.serve(host.into(), session.handle(), self.backlog.clone());
+                let task = AbortOnDropHandle::new(tokio::spawn(served));
+                self.listeners.insert(*port, task);
+                Ok(true)
+            }
+            Err(e) => {
+                (self.to.warn)(&format!("cannot forward from {host}:{wished}: {e}"));
+                Ok(false)
+            }
+        }
+    }
+
+    async fn cancel_tcpip_forward(
+        &mut self,
+        _: &str,
+        port: u32,
+        _: &mut Session,
+    ) -> Result<bool, SshError> {
+        Ok(self.listeners.remove(&port).is_some())
+    }
+
+    async fn data(&mut self, _: ChannelId, _: &[u8], _: &mut Session) -> Result<(), SshError> {
+        if self.backlog.is_large() {
+            tokio::time::sleep(SLOW_PAUSE).await;
+        }
+        Ok(())
+    }
+
+    fn adjust_window(&mut self, _: ChannelId, _: u32) -> u32 {
+        if self.backlog.is_large() {
+            SLOW_WINDOW_BYTES
+        } else {
+            WINDOW_BYTES
+        }
+    }
+
+    async fn pty_request(
+        &mut self,
+        channel: ChannelId,
+        _: &str,
+        _: u32,
+        _: u32,
+        _: u32,
+        _: u32,
+        _: &[(Pty, u32)],
+        session: &mut Session,
+    ) -> Result<(), SshError> {
+        Ok(session.channel_success(channel)?)
+    }
+
+    async fn env_request(
+        &mut self,
+        channel: ChannelId,
+        _: &str,
+        _: &str,
+        session: &mut Session,
+    ) -> Result<(), SshError> {
+        Ok(session.channel_success(channel)?)
+    }
+
+    async fn shell_request(
+        &mut self,
+        channel: ChannelId,
+        session: &mut Session,
+    ) -> Result<(), SshError> {
+        Ok(session.channel_success(channel)?)
+    }
+
+    async fn exec_request(
+        &mut self,
+        channel: ChannelId,
+        _: &[u8],
+        session: &mut Session,
+    ) -> Result<(), SshError> {
+        Ok(session.channel_success(channel)?)
+    }
+
+    async fn subsystem_request(
+        &mut self,
+        channel: ChannelId,
+        name: &str,
+        session: &mut Session,
+    ) -> Result<(), SshError> {
+        match name {
+            SFTP => Ok(session.channel_success(channel)?),
+            _ => Ok(session.channel_failure(channel)?),
+        }
+    }
+
+    async fn x11_request(
+        &mut self,
+        channel: ChannelId,
+        _: bool,
+        _: &str,
+        _: &str,
+        _: u32,
+        session: &mut Session,
+    ) -> Result<(), SshError> {
+        Ok(session.channel_failure(channel)?)
+    }
+}

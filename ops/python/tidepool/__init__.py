@@ -24,6 +24,7 @@ from .errors import (
 )
 from .files import AsyncFiles
 from .monitoring import Condition, Event, EventPage, Health, MissedEventsError
+from .patches import Patch
 from .records import (
     ExecResult,
     Exit,
@@ -68,6 +69,7 @@ __all__ = [
     "MissedEventsError",
     "NotFoundError",
     "Output",
+    "Patch",
     "Sandbox",
     "SandboxInfo",
     "SecretInfo",

@@ -13,6 +13,7 @@ from .egress import AsyncEgress, WriteInfo, WriteMode, parse_writes
 from .errors import CommandError, ConflictError, DeadSandboxError, NotFoundError, TidepoolError
 from .files import AsyncFiles
 from .output import collect_result
+from .patches import Patch, parse_patch
 from .ports import PortForwarder
 from .records import ExecEvent, ExecResult, Json, OnExpiry, SandboxInfo, parse_sandbox
 from .renewals import Renewer
@@ -113,6 +114,27 @@ class AsyncSandbox:
         """Commits the files and processes as they are now. Returns the checkpoint's id."""
         turn = await self._api.call("POST", f"{self._url}/checkpoints", needs=self.id)
         return str(turn["checkpoint"])
+
+    async def make_patch(
+        self,
+        since: str = "@1",
+        until: str | None = None,
+        *,
+        directory: str = "/",
+        exclude: Sequence[str] = (),
+        allow_partial: bool = False,
+    ) -> Patch:
+        """Returns the changes below a directory between two checkpoints, for `git apply`.
+
+        A checkpoint is an id, or `@N` for a turn; the defaults are the creation and the newest.
+        `exclude` has gitignore patterns. A patch that lacks a changed file, such as one over
+        16 MiB, raises `TidepoolError` unless you allow that.
+        """
+        patterns = exclude if isinstance(exclude, str) else "\n".join(exclude)
+        query = {"from": since, "to": until, "dir": directory, "exclude": patterns}
+        params = {name: value for name, value in query.items() if value is not None}
+        made = await self._api.call("GET", f"{self._url}/patch", params=params)
+        return parse_patch(made, allow_partial=allow_partial)
 
     async def fork(
         self,

@@ -116,6 +116,7 @@ class Sandbox(Wrapper[AsyncSandbox]):
     list_commands = derive(AsyncSandbox.list_commands, wait_for_commands)
     forward_port = derive(AsyncSandbox.forward_port, enter)
     checkpoint = block(AsyncSandbox.checkpoint)
+    make_patch = block(AsyncSandbox.make_patch)
     fork = derive(AsyncSandbox.fork, wait_for_sandbox)
     fork_many = derive(AsyncSandbox.fork_many, wait_for_sandboxes)
     rollback = block(AsyncSandbox.rollback)

@@ -2,12 +2,13 @@
 
 use tidepool_cluster_tests::api::calls;
 use tidepool_proto::CheckpointId;
+use tidepool_proto::api::changes::PatchQuery;
 use tidepool_proto::api::{CheckpointInfo, ForkRequest, MergeRequest, RestoreRequest};
 
 use super::life::{check_verification, forget_sandbox, note_rollback};
 use super::turns::{acknowledge_key, draw_command, run_command, save_memory, take_turn};
 use crate::plan::model::{Sandbox, State};
-use crate::plan::script::Action;
+use crate::plan::script::{Action, Version};
 use crate::rig::client::unless_gone;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
@@ -149,6 +150,9 @@ pub(super) fn merge_fork(world: &mut World, parent: &mut Sandbox) -> Checked {
         .is_some()
     {
         run_command(world, &mut fork, write)?;
+        if world.version >= Version::V0_5 {
+            check_patch(world, &fork, write.slot)?;
+        }
         take_turn(world, parent, Action::Append)?;
         let request = MergeRequest {
             from: fork.name.clone(),
@@ -163,6 +167,23 @@ pub(super) fn merge_fork(world: &mut World, parent: &mut Sandbox) -> Checked {
         acknowledge_key(world, parent, &request.key)?;
     }
     forget_sandbox(world, &fork.name)
+}
+
+/// Checks that the patch of a fork creates the file of a slot, which the fork has just written.
+fn check_patch(world: &World, fork: &Sandbox, slot: u64) -> Checked {
+    let query = PatchQuery {
+        from: "@1".into(),
+        dir: Some(format!("/w/d{slot}")),
+        ..Default::default()
+    };
+    let patch = world.client.ask(|| calls::make_patch(&fork.name, &query))?;
+    let header = format!("diff --git a/f{slot} b/f{slot}\nnew file mode");
+    Kind::WrongState.unless(patch.is_complete && patch.text.contains(&header), || {
+        format!(
+            "the patch of {} lacks f{slot}: {:.200}",
+            fork.name, patch.text
+        )
+    })
 }
 
 /// Lists the checkpoints that are neither kept on request nor that of the newest turn.

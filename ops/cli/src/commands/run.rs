@@ -8,7 +8,7 @@ use std::mem::take;
 use clap::Args;
 use tidepool_host_client::calls;
 use tidepool_proto::ErrorKind;
-use tidepool_proto::api::{CreateSandbox, SandboxInfo};
+use tidepool_proto::api::{CreateSandbox, SandboxInfo, is_registry_name};
 use tidepool_scheduler_core::agents::AgentProfile;
 
 use crate::args::SandboxArg;
@@ -77,7 +77,8 @@ pub(crate) async fn run(mut args: RunArgs, client: &Client, ui: Ui) -> Result<u8
     for PortMapping { listen, port } in mappings {
         forwards.push(Forward::bind(listen.unwrap_or(on_loopback(0)), port).await?);
     }
-    let info = create_with_login(&plan.request, client, ui).await?;
+    let created = create_with_login(&plan.request, client, ui).await;
+    let info = created.map_err(|failure| hint_at_pull(failure, &plan.request))?;
     warn_about_gaps(&info, ui);
     let name = plan.request.name.clone();
     if plan.lacks_network {
@@ -110,6 +111,17 @@ pub(crate) async fn run(mut args: RunArgs, client: &Client, ui: Ui) -> Result<u8
         ));
     }
     ended
+}
+
+/// Docker pulls any unknown image. Tidepool pulls only names that are clearly of a registry.
+fn hint_at_pull(failure: Failure, request: &CreateSandbox) -> Failure {
+    if failure.kind() != Some(ErrorKind::NotFound) || is_registry_name(&request.image) {
+        return failure;
+    }
+    let image = shell_quote(&request.image);
+    failure.hint(format!(
+        "if the image is on Docker Hub: tidepool pull {image}"
+    ))
 }
 
 /// Refuses the options that need this process until the end of the command.

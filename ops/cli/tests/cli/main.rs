@@ -5,6 +5,7 @@
 //! against a real daemon.
 
 mod commands;
+mod docker;
 mod errors;
 mod exec;
 mod next_steps;

@@ -5,7 +5,7 @@ use tidepool_proto::api::{CheckpointInfo, MergeInfo, SandboxInfo, TurnInfo};
 
 use crate::server::{Reply, Server};
 
-const ID: &str = "00112233445566778899aabbccddeeff";
+pub(crate) const ID: &str = "00112233445566778899aabbccddeeff";
 
 fn hash(digit: char) -> String {
     std::iter::repeat_n(digit, 64).collect()
@@ -51,12 +51,12 @@ fn checkpoint(digit: char, turn: u64) -> Value {
     value
 }
 
-fn image() -> Value {
+pub(crate) fn image() -> Value {
     json!({"name": "debian", "tree": hash('1'), "domain": "default", "bytes": 5 << 20, "files": 1,
         "sent_bytes": 0, "created_ms": 0, "env": [], "cwd": "/"})
 }
 
-fn restored() -> Value {
+pub(crate) fn restored() -> Value {
     json!({"sandbox": sandbox("web", "running"), "checkpoint": hash('c'), "turn": 7,
         "verified": true, "processes_restored": 1, "fetched_bytes": 2048, "fetch_ms": 200,
         "duration_ms": 350})

@@ -104,8 +104,9 @@ struct State {
     changed: watch::Sender<()>,
 }
 
-/// Looks up the answer by `METHOD /v1/path?query`, then without the method. Otherwise it answers
-/// `{}` to requests for an exec's stdin, size and signals, and 404 to the rest.
+/// Looks up the answer by `METHOD /v1/path?query`, then without the method, then by the path
+/// of a build's context, whose query is random. Otherwise it answers `{}` to requests for an exec's
+/// stdin, size and signals, and 404 to the rest.
 pub(crate) struct Server {
     dir: tempfile::TempDir,
     log: Log,
@@ -235,6 +236,7 @@ async fn answer(
         .replies
         .get(&line)
         .or_else(|| state.replies.get(&path))
+        .or_else(|| state.replies.get(path.split_once("?key=")?.0))
         .cloned();
     let reply = reply.unwrap_or_else(|| match path.contains("/execs/") {
         true => Reply::json(json!({})),

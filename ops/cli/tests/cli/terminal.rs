@@ -12,7 +12,7 @@ use rustix::termios::{Winsize, tcgetattr, tcgetwinsize, tcsetwinsize};
 use serde_json::json;
 
 use crate::exec::{exit, server, started, stdout};
-use crate::output::sandbox;
+use crate::output::{ID, sandbox};
 use crate::server::{Reply, RunningProgram, Server, Step};
 
 /// A pseudo-terminal. A thread reads its output all the time, so that no writer blocks.
@@ -187,6 +187,82 @@ fn terminal_is_restored_after_a_signal_or_the_escape_keys() {
         assert_eq!(running.finish().code, 130);
         assert_eq!(pty.modes(), before);
     }
+}
+
+#[test]
+fn screen_is_left_in_its_normal_modes_after_any_signal() {
+    for signal in [Signal::TERM, Signal::HUP] {
+        let pty = Pty::new(80, 24);
+        let before = pty.modes();
+        let editor = stdout(b"\x1b[?1049h\x1b[?25l\x1b[?2004h\x1b[?2004lup");
+        let server = server([started(false), editor, Step::Hang]);
+        let running = pty.exec(&server);
+        pty.wait_for("up");
+        running.signal(signal);
+        assert_eq!(running.finish().code, 130);
+        pty.wait_for("up\x1b[?25h\x1b[?1049ltidepool: error");
+        assert_eq!(pty.modes(), before);
+    }
+}
+
+/// Serves a command whose connection breaks, and then these jobs of its sandbox.
+fn serve_restore(jobs: Reply) -> Server {
+    let first = [started(false), stdout(b"\x1b[?1049hold"), Step::Cut];
+    let second = [
+        started(false),
+        stdout(b"old\x1b[6n|new\x1b[6n"),
+        Step::Until(STDIN, b"typed".to_vec()),
+        exit(json!({"code": 5})),
+    ];
+    let by_id = |end| format!("/v1/sandboxes/{ID}/{end}");
+    Server::new([
+        ("/v1/sandboxes/web", Reply::json(sandbox("web", "running"))),
+        ("/v1/sandboxes/web/exec", Reply::steps(first)),
+        (&by_id("jobs"), jobs),
+        (&by_id("exec"), Reply::steps(second)),
+    ])
+}
+
+#[test]
+fn terminal_attaches_again_and_does_not_answer_old_queries() {
+    let job = json!({"request": {"key": "k"}, "pid": 7, "stdin_bytes": 0, "stdout_bytes": 8,
+        "stderr_bytes": 0});
+    let (server, pty) = (serve_restore(Reply::json(json!([job]))), Pty::new(80, 24));
+    let running = pty.exec(&server);
+    pty.wait_for("old\x1b[?1049l");
+    pty.wait_for("old|new\x1b[6n");
+    // The new size follows the new connection of the input.
+    server.wait_for("/execs/k/resize", b"cols");
+    pty.type_in(b"typed");
+    assert_eq!(running.finish().code, 5);
+}
+
+#[test]
+fn terminal_starts_no_command_but_a_shell_a_second_time() {
+    let (server, pty) = (serve_restore(Reply::json(json!([]))), Pty::new(80, 24));
+    let mut command = server.command("exec -it --key k web -- bash deploy.sh");
+    command
+        .stdin(pty.stdio())
+        .stdout(pty.stdio())
+        .stderr(pty.stdio());
+    assert_eq!(RunningProgram::start(&mut command).finish().code, 12);
+    pty.wait_for("the command no longer runs in it");
+    server.request_to("/exec");
+
+    let _running = pty.exec(&server);
+    server.wait_for(&format!("{ID}/exec"), b"bash");
+}
+
+#[test]
+fn ctrl_c_ends_the_wait_for_a_restore() {
+    let dead = Reply::failed(503, "unavailable", "web is not running");
+    let (server, pty) = (serve_restore(dead), Pty::new(80, 24));
+    let before = pty.modes();
+    let running = pty.exec(&server);
+    server.wait_for("/jobs", b"");
+    pty.type_in(b"\x03");
+    assert_eq!(running.finish().code, 130);
+    assert_eq!(pty.modes(), before);
 }
 
 #[test]

@@ -114,9 +114,9 @@ impl Keeper for InstanceKeeper {
     }
 
     fn report(&self, effect: &str, text: &str) {
-        let event = NewEvent::new("egress.noted", text).with("effect", effect);
-        self.host
-            .events
-            .note(event.about(&self.sandbox.record.name, self.sandbox.id));
+        let name = &self.sandbox.record.name;
+        let event = NewEvent::new("egress.noted", format!("sandbox {name}: {text}"));
+        let event = event.with("effect", effect).about(name, self.sandbox.id);
+        self.host.events.note(event);
     }
 }

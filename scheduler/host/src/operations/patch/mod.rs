@@ -10,6 +10,7 @@ use tidepool_fs::{ChunkSource, SourceError, load_content, load_node};
 use tidepool_proto::api::changes::{LeftOutPath, LeftOutReason, Patch, PatchQuery};
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::tree::Kind;
+use tidepool_proto::{CheckpointId, ErrorKind};
 use tidepool_scheduler_core::changes::VisibleRoot;
 use tidepool_scheduler_core::diff::printable;
 use tidepool_scheduler_core::ignore::IgnoreRules;
@@ -32,6 +33,9 @@ const MAX_LEFT_OUT: usize = 1000;
 /// The time in which a request looks for the shortest diffs, for one file and for all files.
 const FILE_SEARCH_TIME: Duration = Duration::from_secs(2);
 const PATCH_SEARCH_TIME: Duration = Duration::from_secs(30);
+/// How long a request waits for the checkpoint of a journaled turn.
+const CHECKPOINT_TIME: Duration = Duration::from_secs(10);
+const CHECKPOINT_PAUSE: Duration = Duration::from_millis(50);
 
 pub(crate) async fn make_patch(host: &Host, which: &str, query: PatchQuery) -> Result<Patch> {
     let exclude = IgnoreRules::new(query.exclude.as_deref().unwrap_or_default().lines());
@@ -44,7 +48,7 @@ pub(crate) async fn make_patch(host: &Host, which: &str, query: PatchQuery) -> R
     let (from, before) = store.resolve_checkpoint(sandbox.id, &query.from).await?;
     let (to, after) = match &query.to {
         Some(to) => store.resolve_checkpoint(sandbox.id, to).await?,
-        None => find_newest_checkpoint(host, &sandbox).await?,
+        None => wait_for_newest_checkpoint(host, &sandbox).await?,
     };
     let max_bytes = query.max_bytes.unwrap_or(u32::MAX).min(MAX_PATCH_BYTES);
     let mut writer = PatchWriter {
@@ -69,6 +73,29 @@ pub(crate) async fn make_patch(host: &Host, which: &str, query: PatchQuery) -> R
         Ok(writer.patch)
     });
     written.await?
+}
+
+/// Finds the state after the newest turn. If that turn is only journaled, another host may still
+/// be taking its checkpoint.
+async fn wait_for_newest_checkpoint(
+    host: &Host,
+    sandbox: &Sandbox,
+) -> Result<(CheckpointId, Manifest)> {
+    let newest = host.store.newest_turn(sandbox.id).await?;
+    let Some(journaled) = newest.filter(|turn| turn.rerun().is_some()) else {
+        return find_newest_checkpoint(host, sandbox).await;
+    };
+    let (turn, until) = (
+        format!("@{}", journaled.turn.0),
+        Instant::now() + CHECKPOINT_TIME,
+    );
+    loop {
+        match host.store.resolve_checkpoint(sandbox.id, &turn).await {
+            Err(e) if e.kind == ErrorKind::NotFound && Instant::now() < until => {}
+            found => return found,
+        }
+        tokio::time::sleep(CHECKPOINT_PAUSE).await;
+    }
 }
 
 /// Refuses a directory whose patch would be empty although its files may have changed.

@@ -19,7 +19,7 @@ const SHORTCUTS: [keys: string, action: string][] = [
   ["j k", "Down and up in the list"],
   ["[ ]", "Previous and next page"],
   ["n", "Follow the newest turn"],
-  ["1 2 3", "Changes, output, evidence"],
+  ["1 2 3 4", "Changes, output, evidence, patch"],
   ["m", "Compare other turns with this one"],
   ["b f", "Roll back to this turn, fork from it"],
   ["t", "Light or dark"],
@@ -78,32 +78,20 @@ export function App() {
           ?
         </button>
       </header>
-      <main>{isKnown && <View route={route} health={health} isMember={Boolean(team)} />}</main>
+      <main>{isKnown && <View route={route} health={health} team={team} />}</main>
       {showsHelp && <Help onClose={() => setShowsHelp(false)} />}
     </>
   );
 }
 
-function View({
-  route,
-  health,
-  isMember,
-}: {
-  route: Route;
-  health: Loaded<Health>;
-  isMember: boolean;
-}) {
+function View({ route, health, team }: { route: Route; health: Loaded<Health>; team?: string }) {
   const { view, parameters } = route;
   if (view === "retention") return <RetentionView />;
   if (view === "sandbox" && parameters.name) {
     return <SandboxView key={parameters.name} name={parameters.name} parameters={parameters} />;
   }
   return (
-    <ClusterView
-      parameters={parameters}
-      conditions={health.data?.conditions ?? []}
-      isMember={isMember}
-    />
+    <ClusterView parameters={parameters} conditions={health.data?.conditions ?? []} team={team} />
   );
 }
 

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { test } from "node:test";
 import {
@@ -58,6 +59,8 @@ await test("file names, commands and output with markup stay text", async () => 
   assert.equal(await page.locator(".stderr pre").textContent(), "a\\u202eb");
   await page.keyboard.press("3");
   await shows(".listing:has(h3:text('Paths'))");
+  await page.keyboard.press("4");
+  await shows(".patch");
   assert.deepEqual(faults, []);
 });
 
@@ -74,6 +77,20 @@ await test("a diff goes down to lines, between any two turns", async () => {
     .click({ modifiers: ["Shift"] });
   await lines("added").nth(19).waitFor();
   assert.equal(await lines("removed").count(), 0);
+});
+
+await test("a patch is shown and downloaded, beside the sandbox's settings", async () => {
+  await page.keyboard.press("4");
+  await page.getByLabel("Directory").fill("/root");
+  await page.keyboard.press("Enter");
+  await details.getByText("diff --git a/list b/list").waitFor();
+  const started = page.waitForEvent("download");
+  await details.getByRole("button", { name: "Download" }).click();
+  const saved = readFileSync(await (await started).path(), "utf8");
+  assert.equal(saved, tidepool(..."checkpoint diff web @1 @3 --patch --dir /root".split(" ")).text);
+  const settings = await region(page, "Settings").textContent();
+  assert.match(settings, /Isolation\s*container.*Memory.*Network\s*none/);
+  assert.deepEqual(faults, []);
 });
 
 await test("a page of another origin can neither read nor act", async () => {
@@ -196,14 +213,19 @@ for name in "shop.test", "other.test":
   await chooseTurn(turn.turn);
   await details.getByText("POST shop.test:80/pay deferred").waitFor();
   await details.getByText("do not allow other.test").waitFor();
+  await region(page, "Settings").getByText("shop.test").waitFor();
+  assert.doesNotMatch(await page.textContent("main"), /No checkpoint covers|Not covered: conn/);
   assert.deepEqual(faults, []);
 });
 
 await test("a member sees the sandboxes of its team, and no hosts", async () => {
   const operate = (line) => tidepool(...(SOCKETS ? ["--hosts", SOCKETS] : []), ...line.split(" "));
-  operate("team create lab --image small");
+  operate("team create lab --image small --sandboxes 5");
   process.env.TIDEPOOL_TOKEN = operate("token create viewer --team lab").token;
   tidepool("sandbox", "create", "own", "small");
+  const long = "w".repeat(48);
+  tidepool("image", "tag", "small", long);
+  tidepool("sandbox", "create", long, long);
   exec("own", "echo ours >/root/note");
   tidepool("sandbox", "sleep", "own");
   const member = await startConsole();
@@ -212,6 +234,9 @@ await test("a member sees the sandboxes of its team, and no hosts", async () => 
   await sandboxes.getByText("asleep").waitFor();
   assert.doesNotMatch(await own.page.textContent("main"), /web|twin/);
   assert.equal(await region(own.page, "Hosts").count(), 0);
+  await region(own.page, "Teams").getByText("1 of 5").waitFor();
+  const overflow = (box) => box.scrollWidth - box.clientWidth;
+  assert.equal(await sandboxes.locator(".scroll").evaluate(overflow), 0);
   await sandboxes.getByRole("link", { name: "own", exact: true }).click();
   await own.page.locator(".turns").getByText("echo ours").waitFor();
   assert.deepEqual(own.faults, []);

@@ -23,8 +23,32 @@ export interface Sandbox {
   waiting_writes?: Write[];
   needs?: string[];
   not_covered: string[];
+  isolation?: Isolation;
+  limits?: Partial<Record<"memory_bytes" | "disk_bytes" | "pids" | "cpu_millis", number | null>>;
   arrival?: Arrival;
   activity?: { verdicts: Partial<Record<Verdict, number>>; exposed_us: number[] };
+}
+
+export type Isolation = "container" | "vm";
+
+export interface EgressPolicy {
+  allow: string[];
+  allow_others: boolean;
+  deny: string[];
+  report_only: boolean;
+  secrets: string[];
+  writes: string;
+  reads: string[];
+  repeatable?: string[];
+  opaque: string[];
+}
+
+export type Quota = "sandboxes" | "cpu_millis" | "memory_bytes" | "stored_bytes" | "history_bytes";
+
+export interface Team {
+  name: string;
+  settings: Partial<Record<Quota, number | null>> & { isolation: Isolation | null };
+  usage?: Record<Quota, number>;
 }
 
 export interface Arrival {
@@ -202,6 +226,11 @@ export interface DiffLine {
   after?: number;
   text: string;
   is_cut?: boolean;
+}
+
+export interface Patch {
+  text: string;
+  left_out: { path: string; reason: string }[];
 }
 
 export interface Relatives {

@@ -1,4 +1,4 @@
-// The cluster: conditions, totals, hosts, failovers, sandboxes and events.
+// The cluster: conditions, totals, hosts, failovers, sandboxes, teams and events.
 
 import { addQuery } from "../api/client";
 import { LIVE_MS, useLoad } from "../api/load";
@@ -10,15 +10,17 @@ import { type Route, readNumber } from "../shared/route";
 import { Failovers } from "./Failovers";
 import { Hosts } from "./Hosts";
 import { PAGE_SIZE, Sandboxes } from "./Sandboxes";
+import { Teams } from "./Teams";
 
 interface Props {
   parameters: Route["parameters"];
   conditions: Condition[];
-  /** A team sees no hosts. */
-  isMember: boolean;
+  /** The caller's team. A team sees no hosts. */
+  team?: string;
 }
 
-export function ClusterView({ parameters, conditions, isMember }: Props) {
+export function ClusterView({ parameters, conditions, team }: Props) {
+  const isMember = team !== undefined;
   const { search, host } = parameters;
   const skip = readNumber(parameters.skip) ?? 0;
   const path = addQuery("/v1/overview", { search, host, skip, limit: PAGE_SIZE });
@@ -32,6 +34,7 @@ export function ClusterView({ parameters, conditions, isMember }: Props) {
           {overview.data && !isMember && <Hosts overview={overview.data} chosen={host} />}
           <Failovers />
           <Sandboxes overview={overview} search={search} host={host} skip={skip} />
+          <Teams own={team} />
         </div>
         <div class="stack">
           {overview.data && <Storage overview={overview.data} isMember={isMember} />}

@@ -52,9 +52,13 @@ export function Sandboxes({ overview, search, host, skip }: Props) {
   return (
     <Card title="Sandboxes" aside={tools}>
       <Await loaded={overview}>
-        {({ sandboxes }) => (
+        {({ sandboxes, is_in_cluster }) => (
           <>
-            {sandboxes.length > 0 ? <Table sandboxes={sandboxes} /> : <NoSandboxes total={total} />}
+            {sandboxes.length > 0 ? (
+              <Table sandboxes={sandboxes} showsHosts={is_in_cluster} />
+            ) : (
+              <NoSandboxes total={total} />
+            )}
             <Pager
               what="sandboxes"
               skip={skip}
@@ -79,7 +83,7 @@ function NoSandboxes({ total }: { total: number }) {
   );
 }
 
-function Table({ sandboxes }: { sandboxes: Sandbox[] }) {
+function Table({ sandboxes, showsHosts }: { sandboxes: Sandbox[]; showsHosts: boolean }) {
   return (
     <div class="scroll">
       <table class="sandboxes">
@@ -87,7 +91,7 @@ function Table({ sandboxes }: { sandboxes: Sandbox[] }) {
           <tr>
             <th>Name</th>
             <th>State</th>
-            <th>Host</th>
+            {showsHosts && <th>Host</th>}
             <th>Image</th>
             <th class="number">Turns</th>
             <th>Verdicts</th>
@@ -98,14 +102,18 @@ function Table({ sandboxes }: { sandboxes: Sandbox[] }) {
         </thead>
         <tbody>
           {sandboxes.map((sandbox) => (
-            <tr key={sandbox.id} title={sandbox.stranded}>
+            <tr
+              key={sandbox.id}
+              title={sandbox.stranded ?? `${sandbox.name}, from ${sandbox.image}`}
+            >
               <td class="name">
                 <a href={linkSandbox(sandbox.name)}>{sandbox.name}</a>
               </td>
               <td>
                 <SandboxStatus sandbox={sandbox} />
+                {sandbox.isolation === "vm" && <small> microVM</small>}
               </td>
-              <td>{sandbox.host}</td>
+              {showsHosts && <td>{sandbox.host}</td>}
               <td class="name muted">{sandbox.image}</td>
               <td class="number">{formatNumber(sandbox.turn)}</td>
               <td>

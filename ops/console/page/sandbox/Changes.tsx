@@ -6,7 +6,7 @@ import { useLoad } from "../api/load";
 import type { ChangedPath, ChangePage, PathVersion, Sandbox } from "../api/types";
 import { formatBytes, reveal } from "../shared/format";
 import { Await, Empty, Pager } from "../shared/parts";
-import { adjust } from "../shared/route";
+import { Compare, type Comparison, chooseFrom } from "./Compare";
 import { Lines } from "./Lines";
 
 const PAGE_SIZE = 40;
@@ -14,32 +14,17 @@ const PAGE_SIZE = 40;
 const OPEN_FILES = 2;
 const SIGNS = { added: "A", removed: "D", modified: "M", metadata: "P" };
 
-export function Changes({ sandbox, base, to }: { sandbox: Sandbox; base?: number; to: number }) {
+export function Changes(comparison: Comparison) {
   const [skip, setSkip] = useState(0);
-  const from = base ?? Math.max(to - 1, 1);
+  const { sandbox, to } = comparison;
+  const from = chooseFrom(comparison);
   const range = { from: `@${from}`, to: `@${to}`, skip, limit: PAGE_SIZE };
   const page = useLoad<ChangePage>(sandboxPath(sandbox.id, "/changes", range));
   return (
     <>
-      <div class="compare">
-        <label>
-          From the end of turn{" "}
-          <input
-            type="number"
-            min={1}
-            max={sandbox.turn}
-            defaultValue={String(from)}
-            onChange={(event) => adjust({ from: event.currentTarget.value })}
-          />
-        </label>
-        <span>to the end of turn {to}</span>
-        {base !== undefined && (
-          <button type="button" onClick={() => adjust({ from: "" })}>
-            Only this turn
-          </button>
-        )}
+      <Compare {...comparison}>
         {page.data?.processes_differ && <small class="last">Processes differ too</small>}
-      </div>
+      </Compare>
       <Await loaded={page}>
         {(page) => {
           const open = page.paths.filter(hasLines).slice(0, OPEN_FILES);

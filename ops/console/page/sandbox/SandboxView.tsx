@@ -13,6 +13,7 @@ import { Steps } from "../shared/Steps";
 import { type Action, ActionDialog, type Outcome } from "./ActionDialog";
 import { Forks } from "./Forks";
 import { WaitingWrites } from "./Requests";
+import { OUTSIDE, Settings } from "./Settings";
 import { TimeLine } from "./TimeLine";
 import { TurnDetails } from "./TurnDetails";
 import { TurnList } from "./TurnList";
@@ -50,7 +51,7 @@ function Heading({ sandbox }: { sandbox: Sandbox }) {
     "Its processes may not recognise their files": sandbox.identity_lost,
     "A command ran again with another result": sandbox.diverged,
     "It went back to an older checkpoint": sandbox.arrival?.went_back,
-    "No checkpoint covers": sandbox.not_covered.join("; "),
+    "No checkpoint covers": sandbox.not_covered.filter((what) => what !== OUTSIDE).join("; "),
   };
   return (
     <>
@@ -117,6 +118,7 @@ function History({ sandbox, parameters, onDone }: HistoryProps) {
       <div class="columns sandbox">
         <div class="stack">
           <TurnList sandbox={sandbox} turns={turns} {...selection} />
+          <Settings sandbox={sandbox} />
           <Forks sandbox={sandbox} />
           {sandbox.arrival && <LastArrival arrival={sandbox.arrival} />}
           <Events sandbox={sandbox.id} limit={6} />
@@ -128,6 +130,7 @@ function History({ sandbox, parameters, onDone }: HistoryProps) {
               turn={turn}
               base={base}
               tab={parameters.tab}
+              dir={parameters.dir}
               onAct={begin}
             />
           ) : (

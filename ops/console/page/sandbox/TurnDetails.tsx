@@ -1,4 +1,4 @@
-// The chosen turn: its command, its costs, and tabs for changes, output and evidence.
+// The chosen turn: its command, its costs, and tabs for changes, output, evidence and patch.
 
 import type { Sandbox, Turn } from "../api/types";
 import {
@@ -15,20 +15,24 @@ import { adjust } from "../shared/route";
 import type { Action } from "./ActionDialog";
 import { Changes } from "./Changes";
 import { Output } from "./Output";
+import { PatchView } from "./PatchView";
 import { Requests } from "./Requests";
+import { hasRules } from "./Settings";
 import { describeStatus, hasFailed } from "./turns";
 
-const TABS = ["changes", "output", "evidence"] as const;
+const TABS = ["changes", "output", "evidence", "patch"] as const;
 
 interface Props {
   sandbox: Sandbox;
   turn: Turn;
   base?: number;
   tab?: string;
+  /** The directory of the patch. */
+  dir?: string;
   onAct: (kind: Action["kind"]) => void;
 }
 
-export function TurnDetails({ sandbox, turn, base, tab: wanted, onAct }: Props) {
+export function TurnDetails({ sandbox, turn, base, tab: wanted, dir, onAct }: Props) {
   // A turn that changed no file is better known by its output.
   const hasNoDiff =
     base === undefined &&
@@ -39,6 +43,8 @@ export function TurnDetails({ sandbox, turn, base, tab: wanted, onAct }: Props) 
   useKeys(Object.fromEntries(TABS.map((tab, at) => [at + 1, () => adjust({ tab })])));
   const { stats } = turn;
   const status = describeStatus(turn);
+  // The page names the gaps of the whole sandbox once.
+  const gaps = turn.evidence.not_covered.filter((what) => !sandbox.not_covered.includes(what));
   return (
     <>
       <header>
@@ -64,10 +70,10 @@ export function TurnDetails({ sandbox, turn, base, tab: wanted, onAct }: Props) 
           Checkpoint: turn.checkpoint_follows ? "follows" : turn.checkpoint.slice(0, 12),
         }}
       />
-      {turn.evidence.not_covered.map((what) => (
+      {gaps.map((what) => (
         <Notice key={what} tone="warning" text={`Not covered: ${what}`} />
       ))}
-      {sandbox.needs?.includes("tidepool.egress") && (
+      {hasRules(sandbox) && (
         <Requests key={`requests ${turn.turn}`} sandbox={sandbox} turn={turn} />
       )}
       <nav class="tabs" aria-label="Parts of the turn">
@@ -87,6 +93,15 @@ export function TurnDetails({ sandbox, turn, base, tab: wanted, onAct }: Props) 
       )}
       {tab === "output" && <Output key={turn.turn} sandbox={sandbox} turn={turn} />}
       {tab === "evidence" && <Evidence turn={turn} />}
+      {tab === "patch" && (
+        <PatchView
+          key={`${base} ${turn.turn} ${dir}`}
+          sandbox={sandbox}
+          base={base}
+          to={turn.turn}
+          dir={dir}
+        />
+      )}
     </>
   );
 }

@@ -33,7 +33,7 @@ export function Status({ tone, children }: { tone: Tone; children: ComponentChil
 export function SandboxStatus({ sandbox }: { sandbox: Sandbox }) {
   if (sandbox.stranded) return <Status tone="critical">no host</Status>;
   if (sandbox.asleep_since_ms) return <Status tone="idle">asleep</Status>;
-  if (sandbox.state === "dead") return <Status tone="idle">stopped</Status>;
+  if (sandbox.state === "dead") return <Status tone="idle">dead</Status>;
   return <Status tone={sandbox.state === "running" ? "good" : "warning"}>{sandbox.state}</Status>;
 }
 

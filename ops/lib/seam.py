@@ -36,7 +36,7 @@ SHARED = re.compile(
     r"Sandbox(Spec|Name|Error|Freezer)|HostMount|Network|Total(Limits|Memory)|Shortcuts?"
     r"|InitClient|INIT_PORT|Key|Job\w*|Finished|ExitStatus|ErrorKind|SignalScope"
     r"|find_refusal_reason|NetworkProblem|LinkRange|Router|NameAnswer|Traffic|join_helper_cgroup"
-    r"|list_search_domains"
+    r"|list_search_domains|BoundDir"
 )
 RUNTIME_PATH = re.compile(r"\btidepool_runtime\b(?:::(\{[^}]*\}|\w+))?")
 

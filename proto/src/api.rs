@@ -24,6 +24,7 @@ pub mod retention;
 mod sandboxes;
 pub mod store;
 pub mod teams;
+pub mod volumes;
 
 pub use builds::*;
 pub use exec::*;

@@ -61,6 +61,8 @@ pub enum ErrorReason {
     RateLimited,
     /// No host has enough free memory for the sandbox. Repeat the request later.
     NoRoom,
+    /// The volume has a writer, which must be removed or restored first.
+    VolumeInUse,
     /// The kind says all. Also stands for reasons that a later version adds.
     #[serde(other)]
     Other,

@@ -11,7 +11,8 @@
 //! - [`certificates`], [`cluster`], [`events`], [`hosts`] and [`wire`], the messages of the store,
 //!   defined in `proto/wire`, and [`placement`] and [`image_keys`], by which sandboxes fit hosts;
 //! - [`api`], the host daemon's HTTP API, and [`exec_output`], which joins its answers for one
-//!   command.
+//!   command;
+//! - [`volume`], the stored record of a volume.
 //!
 //! A chunk is stored compressed, under a name that only its domain can compute:
 //!
@@ -55,6 +56,7 @@ pub mod size;
 pub mod teams;
 pub mod tree;
 pub mod turn;
+pub mod volume;
 pub mod wire;
 
 pub use body::{DomainKey, MAX_CHUNK_LEN};

@@ -15,6 +15,7 @@ pub const BUILT_IN: &[&str] = &[
     PLACEMENT,
     LIFETIMES,
     RESIZE,
+    VOLUMES,
     GROUPS,
 ];
 /// The host filters a sandbox's traffic, and keeps its ledger of writes.
@@ -31,6 +32,8 @@ pub const LIFETIMES: &str = "tidepool.lifetimes";
 pub const GROUPS: &str = "tidepool.groups";
 /// The host starts a sandbox with the limits of its record, which may exceed its checkpoint's.
 pub const RESIZE: &str = "tidepool.resize";
+/// The host mounts volumes, and saves their files before it removes their writer.
+pub const VOLUMES: &str = "tidepool.volumes";
 /// The host runs microVMs under KVM.
 pub const VM_KVM: &str = "tidepool.vm-kvm";
 /// The host emulates microVMs. A sandbox never changes between the two.

@@ -33,6 +33,7 @@ use crate::commands::token::{self, TokenCommand};
 use crate::commands::top::TopArgs;
 use crate::commands::transaction::TransactionCommand;
 use crate::commands::turn::TurnCommand;
+use crate::commands::volume::{self, VolumeCommand};
 use crate::commands::write::WriteCommand;
 use crate::exec::ExecArgs;
 use crate::help;
@@ -114,6 +115,9 @@ pub(crate) enum Command {
     /// Create, list, show, pause, stop, move and remove sandboxes, or let them sleep
     #[command(subcommand, arg_required_else_help = true)]
     Sandbox(SandboxCommand),
+    /// Create, list and remove volumes, the directories that outlive sandboxes
+    #[command(subcommand, arg_required_else_help = true, after_help = volume::AFTER_HELP)]
+    Volume(VolumeCommand),
     /// Run a command in a sandbox as one turn
     #[command(long_about = help::EXEC, after_help = help::EXEC_AFTER)]
     Exec(ExecArgs),

@@ -127,6 +127,9 @@ pub struct RestoredBackup {
     pub sandboxes: Vec<SandboxInBackup>,
     /// The restored images.
     pub images: Vec<String>,
+    /// The restored volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
     /// The sandboxes that the cluster has already. They are unchanged.
     pub existing: Vec<String>,
     /// The sandboxes and images that were not restored, did not start, or lost their processes.

@@ -7,6 +7,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::egress::{EgressPolicy, WriteInfo};
 use super::groups::{Group, ServiceInfo};
+use super::volumes::{AttachedVolume, ImageMount, VolumeMount};
 use super::{Lifetime, OnExpiry, is_zero};
 use crate::ids::{CheckpointId, DomainId, Epoch, SandboxId, TurnNo};
 use crate::turn::Verdict;
@@ -48,6 +49,13 @@ pub struct CreateSandbox {
     pub egress: Option<EgressPolicy>,
     /// Host directories to mount. No checkpoint covers them.
     pub mounts: Vec<MountSpec>,
+    /// With `image_mounts`, at most 16. Their files add to `disk_bytes`. Send them to the strict
+    /// route.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<VolumeMount>,
+    /// Send them to the strict route.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub image_mounts: Vec<ImageMount>,
     /// Lines of gitignore syntax, from the sandbox's root. Changes of matching paths alone need no
     /// checkpoint.
     pub ignore: Vec<String>,
@@ -105,6 +113,13 @@ pub struct CreateSandbox {
     /// If set, repeating the request makes no second sandbox: it answers with the first.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
+}
+
+impl CreateSandbox {
+    /// Returns whether it asks for a volume or a mounted image.
+    pub fn has_volumes(&self) -> bool {
+        !self.volumes.is_empty() || !self.image_mounts.is_empty()
+    }
 }
 
 /// The boundary between a sandbox and its host.
@@ -295,6 +310,10 @@ pub struct SandboxInfo {
     /// The containers of a group. Empty for other sandboxes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<ServiceInfo>,
+    /// Its volumes and mounted images. Only the request for a single sandbox tells that a writer
+    /// has lost its volume.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<AttachedVolume>,
     #[serde(default, skip_serializing_if = "Activity::is_empty")]
     pub activity: Activity,
 }

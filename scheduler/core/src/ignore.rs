@@ -4,7 +4,7 @@
 //! Rules are lines of gitignore syntax. By default, and in case of doubt, a path is not ignored. An
 //! ignored path is still captured by every checkpoint that is made for another reason.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use ::ignore::gitignore::{Gitignore, GitignoreBuilder};
 
@@ -15,7 +15,11 @@ pub const MAX_LINE: usize = 512;
 
 /// A parsed set of ignore rules.
 #[derive(Debug, Clone, Default)]
-pub struct IgnoreRules(Option<Gitignore>);
+pub struct IgnoreRules {
+    rules: Option<Gitignore>,
+    /// Nothing in these directories is ignored. They are relative to the root.
+    exempt: Vec<PathBuf>,
+}
 
 impl IgnoreRules {
     /// Parses lines of gitignore syntax. A later line overrides an earlier one.
@@ -41,22 +45,31 @@ impl IgnoreRules {
         let rules = builder
             .build()
             .map_err(|e| format!("the ignore rules cannot be understood: {e}"))?;
-        Ok(Self((rules.num_ignores() > 0).then_some(rules)))
+        Ok(Self {
+            rules: (rules.num_ignores() > 0).then_some(rules),
+            exempt: Vec::new(),
+        })
+    }
+
+    /// Lets no rule apply at or below this absolute path.
+    pub fn exempt_dir(&mut self, path: &str) {
+        self.exempt.push(path.trim_start_matches('/').into());
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.is_none()
+        self.rules.is_none()
     }
 
     /// Tells whether a path, relative to the sandbox's root, or a directory above it is ignored.
     pub fn ignores(&self, path: &[u8], is_dir: bool) -> bool {
         // A path that is not UTF-8 matches no rule.
-        let (Some(rules), Ok(path)) = (&self.0, std::str::from_utf8(path)) else {
+        let (Some(rules), Ok(path)) = (&self.rules, std::str::from_utf8(path)) else {
             return false;
         };
         let path = Path::new(path);
         !path.has_root()
             && !path.as_os_str().is_empty()
+            && !self.exempt.iter().any(|dir| path.starts_with(dir))
             && rules.matched_path_or_any_parents(path, is_dir).is_ignore()
     }
 }

@@ -111,6 +111,8 @@ impl From<ApiError> for Error {
         let code = match e.kind {
             ErrorKind::Invalid => Code::Invalid,
             ErrorKind::NotFound => Code::NotFound,
+            // A creation takes a conflict for its own earlier try.
+            ErrorKind::Conflict if e.reason == Some(ErrorReason::VolumeInUse) => Code::Invalid,
             ErrorKind::Conflict => Code::Conflict,
             ErrorKind::Denied => match e.reason {
                 Some(ErrorReason::Unauthenticated) => Code::Unauthenticated,

@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `control` | E2B's control API: the lives of sandboxes and snapshots |
 //! | `templates` | builds and tags of templates |
+//! | `volumes` | volumes and their files |
 //! | `envd` | the services that E2B runs inside a sandbox: processes and files |
 //! | `ports`, `inside` | HTTP requests for servers inside a sandbox; requests from there to envd |
 //! | `tls`, `cors` | HTTPS; requests of web pages |
@@ -38,6 +39,7 @@ mod sandbox;
 mod signers;
 mod templates;
 mod tls;
+mod volumes;
 
 use std::sync::Arc;
 
@@ -60,6 +62,7 @@ pub fn start_gateway(config: GatewayConfig) -> Router {
     control::router(&gateway)
         .merge(envd::router())
         .merge(templates::list_signed_routes())
+        .merge(volumes::list_content_routes(&gateway))
         .fallback(refuse_request)
         .method_not_allowed_fallback(refuse_request)
         .layer(from_fn(cors::allow_all_origins))

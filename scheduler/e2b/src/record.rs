@@ -6,7 +6,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 pub(crate) use tidepool_basics::clock::now_ms;
+use tidepool_proto::api::volumes::VolumeMount;
+use tidepool_proto::ids::valid_label;
 
+use crate::error::{Error, Result};
 use crate::network::Network;
 
 /// The time after which any gateway finishes a pause or a kill that another one began.
@@ -77,6 +80,9 @@ pub(crate) struct Record {
     /// The keys typed into terminals since their last checkpoint, by the key of the command.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) typed: BTreeMap<String, TypedKeys>,
+    /// As the client has named them: a name that ends with `:ro` asks for a reader.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) volume_mounts: Vec<VolumeMount>,
 }
 
 /// A part of a terminal's input.
@@ -118,6 +124,19 @@ impl Record {
         of_e2b.into_iter().chain(self.env.clone()).collect()
     }
 
+    /// Lists its volumes for the host.
+    pub(crate) fn list_volumes(&self) -> Result<Vec<VolumeMount>> {
+        let convert = |mount: &VolumeMount| {
+            let of_reader = mount.name.strip_suffix(":ro");
+            Ok(VolumeMount {
+                name: check_volume_name(of_reader.unwrap_or(&mount.name))?.to_owned(),
+                path: mount.path.clone(),
+                read_only: mount.read_only || of_reader.is_some(),
+            })
+        };
+        self.volume_mounts.iter().map(convert).collect()
+    }
+
     /// Returns the time-out that an automatic resume sets, or `None` if only a client may resume.
     pub(crate) fn find_auto_resume_timeout(&self) -> Option<u32> {
         let timeout_s = self.timeout_s.unwrap_or(0).max(DEFAULT_TIMEOUT_S);
@@ -146,6 +165,17 @@ impl Record {
             Phase::Paused | Phase::Snapshot => None,
         }
     }
+}
+
+/// Also refuses the full name of a team's volume, which the host would give to the API key.
+pub(crate) fn check_volume_name(name: &str) -> Result<&str> {
+    if valid_label(name, usize::MAX) {
+        return Ok(name);
+    }
+    Err(Error::invalid(format!(
+        "\"{name:.100}\" cannot name a volume: use letters, digits and . _ -, beginning with a \
+         letter or digit"
+    )))
 }
 
 pub(crate) fn digest_token(token: &str) -> String {

@@ -2,6 +2,7 @@
 //!
 //! The modules from top to bottom:
 //!
+//! - [`subtree`] edits stored directories in memory, and mounts them in the upper of a sandbox;
 //! - [`images`] imports directories and archives as images, and stacks pulled layers;
 //! - [`erofs`] writes the tree of an image as a file system that the kernel mounts;
 //! - [`ext4`] computes the disk of a sandbox from its tree;
@@ -89,6 +90,7 @@ pub mod page_files;
 mod places;
 pub mod restore;
 pub mod salvage;
+pub mod subtree;
 mod sys;
 
 pub use capture::{CaptureError, CaptureOptions, CapturedTree, DirtyInode, TreeKind};
@@ -97,7 +99,7 @@ pub use chunks::{
     ChunkSink, ChunkSource, NullSink, SinkError, SourceError, load_blob, load_node, load_root,
     walk_chunks,
 };
-pub use content::load_content;
+pub use content::{load_content, split_content};
 pub use dropped_chunks::find_dropped_chunks;
 pub use file_chunks::FileChunks;
 pub use ignorable_changes::{IgnorableChanges, find_ignorable_changes};

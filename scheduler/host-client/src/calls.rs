@@ -19,6 +19,7 @@ use tidepool_proto::api::overview::*;
 use tidepool_proto::api::retention::*;
 use tidepool_proto::api::store::*;
 use tidepool_proto::api::teams::*;
+use tidepool_proto::api::volumes::*;
 use tidepool_proto::api::*;
 
 use crate::call::{Call, Route};
@@ -153,6 +154,7 @@ pub fn create_sandbox(request: &CreateSandbox) -> Call<SandboxInfo> {
         && request.ttl_s.is_none()
         && request.on_expiry.is_none()
         && request.labels.is_empty()
+        && !request.has_volumes()
     {
         &["sandboxes"]
     } else {
@@ -233,6 +235,57 @@ pub fn replace_annotation(sandbox: &str, request: &Annotation) -> Call<()> {
     post(&["sandboxes", sandbox, "annotation"])
         .json(request)
         .done()
+}
+
+// Volumes
+
+pub fn list_volumes() -> Call<Vec<VolumeInfo>> {
+    get(&["volumes"]).document()
+}
+
+pub fn create_volume(volume: &str, request: &CreateVolume) -> Call<VolumeInfo> {
+    post(&["volumes", volume]).json(request).document()
+}
+
+pub fn show_volume(volume: &str) -> Call<VolumeInfo> {
+    get(&["volumes", volume]).document()
+}
+
+/// With `force`, the volume may have a writer.
+pub fn remove_volume(volume: &str, force: bool) -> Call<VolumeInfo> {
+    Route::new(Method::DELETE, &["volumes", volume])
+        .query(&RemoveVolumeQuery { force })
+        .document()
+}
+
+pub fn describe_volume_path(volume: &str, query: &VolumePath) -> Call<VolumeEntry> {
+    get(&["volumes", volume, "files", "stat"])
+        .query(query)
+        .document()
+}
+
+pub fn list_volume_dir(volume: &str, query: &VolumePath) -> Call<Vec<VolumeEntry>> {
+    get(&["volumes", volume, "files", "list"])
+        .query(query)
+        .document()
+}
+
+pub fn read_volume_file(volume: &str, query: &VolumePath) -> Call<Download> {
+    get(&["volumes", volume, "files", "content"])
+        .query(query)
+        .download()
+}
+
+/// For large content, see [`crate::HostClient::upload`].
+pub fn write_volume_file(volume: &str, target: &VolumeTarget, content: Bytes) -> Call<VolumeEntry> {
+    Route::new(Method::PUT, &["volumes", volume, "files", "content"])
+        .query(target)
+        .bytes(content)
+        .document()
+}
+
+pub fn change_volume(volume: &str, request: &ChangeVolume) -> Call<Option<VolumeEntry>> {
+    post(&["volumes", volume, "files"]).json(request).document()
 }
 
 // Egress

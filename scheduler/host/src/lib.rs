@@ -23,6 +23,7 @@
 //! | [`context`] | the parts of the host that all sandboxes share |
 //! | `events` | the event log of this host's domain, and its webhooks |
 //! | `backend` | the seam: the interface of a back end and its instances |
+//! | `volumes` | named volumes in the store |
 //! | [`images`] | images, in the store and on this host |
 //! | `teams` | teams and tokens; their grants, their rates of requests and their stored bytes |
 //! | [`store`] | chunks, turns and checkpoints in the store |
@@ -72,5 +73,6 @@ pub mod store;
 mod teams;
 pub mod turn;
 mod vm;
+mod volumes;
 
 use tidepool_basics::{clock, keyed_locks};

@@ -161,6 +161,33 @@ pub struct HostMount {
     pub read_only: bool,
 }
 
+/// A directory of a sandbox that is mounted onto itself, so that it stays at its path.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BoundDir {
+    /// The path inside, absolute and without symbolic links.
+    pub path: PathBuf,
+    pub read_only: bool,
+}
+
+impl BoundDir {
+    fn validate(&self) -> Result<()> {
+        let path = &self.path;
+        if !is_plain_path(path) {
+            return invalid(format!(
+                "the path of a volume has at most {MAX_TEXT_BYTES} bytes"
+            ));
+        }
+        // The host writes the sandbox's name and its libraries there.
+        if is_reserved(path) || path == Path::new("/etc") || path.starts_with("/etc/tidepool") {
+            return invalid(format!(
+                "no volume can be mounted at {}, which the sandbox needs",
+                path.display()
+            ));
+        }
+        Ok(())
+    }
+}
+
 /// The specification of a sandbox. A restore needs the same value as the creation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -190,6 +217,9 @@ pub struct SandboxSpec {
     pub filtered: bool,
     /// The host's files and directories inside.
     pub mounts: Vec<HostMount>,
+    /// The directories of its volumes. Each comes before those in it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub bound_dirs: Vec<BoundDir>,
     /// Whether its programs may make namespaces and mounts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub nested_namespaces: bool,
@@ -282,17 +312,14 @@ impl SandboxSpec {
                 self.mounts.len()
             ));
         }
+        self.bound_dirs.iter().try_for_each(BoundDir::validate)?;
         for m in &self.mounts {
             if !is_plain_path(&m.source) || !is_plain_path(&m.target) {
                 return invalid(format!(
                     "a host mount needs plain absolute paths, not {m:?}"
                 ));
             }
-            let reserved = ["/", "/proc", "/sys", "/dev", "/.tidepool"];
-            if reserved
-                .iter()
-                .any(|r| m.target == Path::new(r) || (*r != "/" && m.target.starts_with(r)))
-            {
+            if is_reserved(&m.target) {
                 return invalid(format!(
                     "nothing of the host can be mounted at {}",
                     m.target.display()
@@ -322,6 +349,11 @@ impl SandboxSpec {
     }
 
     fn validate_vm(&self) -> Result<()> {
+        if !self.bound_dirs.is_empty() {
+            return invalid(
+                "a microVM cannot have --volume or --mount-image; use `tidepool cp` instead",
+            );
+        }
         if !self.mounts.is_empty() {
             return invalid("a microVM cannot have --mount; copy the files with `tidepool cp`");
         }
@@ -336,6 +368,12 @@ impl SandboxSpec {
         }
         Ok(())
     }
+}
+
+/// Returns whether the kernel or the host fills a path of every sandbox.
+fn is_reserved(path: &Path) -> bool {
+    let reserved = ["/proc", "/sys", "/dev", "/.tidepool"];
+    path == Path::new("/") || reserved.iter().any(|dir| path.starts_with(dir))
 }
 
 /// Returns whether a path is absolute, has no `..`, and is not too long.

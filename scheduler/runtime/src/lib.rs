@@ -82,7 +82,7 @@ pub use checkpoint::use_wait_reader;
 pub use checkpoint::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};
 pub use checkpoint::{LazyPlan, LazyRestore, PageServerState, StoredImages};
 pub use config::{
-    HostMount, Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits,
+    BoundDir, HostMount, Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits,
 };
 pub use container::builds::{MemoryMount, MemorySource};
 pub use container::call_watch::CallWatch;
@@ -109,6 +109,7 @@ pub use resources::cgroup::Usage;
 pub use resources::helper_cgroup::join_helper_cgroup;
 pub use resources::processors::ProcessorShares;
 pub use root::device_number::update_library;
+pub use root::first_files::FirstFiles;
 pub use root::new_files::update_git_config;
 pub use sandbox_freezer::SandboxFreezer;
 pub use shortcuts::{Shortcut, Shortcuts};

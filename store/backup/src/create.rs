@@ -7,6 +7,7 @@ use tidepool_proto::api::SandboxState;
 use tidepool_proto::api::backup::{BackupInfo, BackupProblem};
 use tidepool_proto::history::{HistoryRow, encode_rows, list_roots};
 use tidepool_proto::manifest::Manifest;
+use tidepool_proto::volume::{VolumeRecord, find_volume_name};
 use tidepool_proto::{ChunkName, DomainKey, ErrorKind, SandboxId, TurnNo, body};
 use tidepool_store_client::Client;
 
@@ -18,7 +19,8 @@ use crate::lock::Lock;
 use crate::pack_writer::PackWriter;
 use crate::repository::{DAMAGED, INDEXES, PACKS, Progress, Repository, Snapshots};
 use crate::snapshot::{
-    Catalog, ImageEntry, SandboxEntry, SavedRow, SavedSandbox, Snapshot, encode_json, open_image,
+    Catalog, ImageEntry, SandboxEntry, SavedRow, SavedSandbox, Snapshot, describe_row, encode_json,
+    open_image, open_sealed,
 };
 use crate::walk::Walk;
 
@@ -126,9 +128,11 @@ impl Copier<'_> {
                 .unwrap_or_default(),
             ..Catalog::default()
         };
-        for (name, record) in all.images {
+        let is_volume = |(name, _): &(String, Bytes)| find_volume_name(name).is_some();
+        let (volumes, images): (Vec<_>, Vec<_>) = all.images.into_iter().partition(is_volume);
+        for (name, record) in images {
             let copied = self.copy_image(&name, &record).await;
-            let copied = self.note_damage(format!("image {name}"), copied)?;
+            let copied = self.note_damage(describe_row(&name), copied)?;
             catalog.images.extend(copied);
         }
         all.sandboxes.sort();
@@ -137,7 +141,31 @@ impl Copier<'_> {
             let copied = self.note_damage(format!("sandbox {name}"), copied)?;
             catalog.sandboxes.extend(copied);
         }
+        // Last: a writer that was removed before its copy has left its files in the volume's row.
+        for (name, _) in volumes {
+            let copied = self.copy_volume(&name).await;
+            let copied = self.note_damage(describe_row(&name), copied)?;
+            catalog.images.extend(copied);
+        }
         Ok(catalog)
+    }
+
+    /// Copies the present row of a volume. Returns `None` if the volume was removed.
+    async fn copy_volume(&mut self, name: &str) -> Result<Option<ImageEntry>> {
+        let store = &self.source.store;
+        while let Some(record) = store.image(name).await? {
+            let volume: VolumeRecord = open_sealed(self.key, &record)?;
+            if volume.removed_ms.is_some() {
+                break;
+            }
+            let roots = [ChunkName(volume.saved.tree.0)];
+            let copied = hold_during(store, &roots, self.copy_image(name, &record)).await?;
+            // Otherwise the row has changed, and a collection has taken its old chunks.
+            if copied.is_some() {
+                return Ok(copied);
+            }
+        }
+        Ok(None)
     }
 
     /// Copies a sandbox without those of its older checkpoints that lack chunks.

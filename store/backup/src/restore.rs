@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tidepool_proto::api::backup::{BackupProblem, RestoreBackup, RestoredBackup, SandboxInBackup};
 use tidepool_proto::api::store::RunGc;
 use tidepool_proto::history::{HistoryRow, MAX_IMPORT_BYTES, decode_rows, encode_rows, list_roots};
+use tidepool_proto::volume::{VolumeRecord, find_volume_name};
 use tidepool_proto::wire::request::{ImportHistory, ImportSandbox, WriteRow};
 use tidepool_proto::{ChunkName, DomainKey, Epoch, ErrorKind, TreeId};
 use tidepool_store_client::Client;
@@ -19,7 +20,8 @@ use crate::pack_reader::PackReader;
 use crate::repository::{Progress, Repository};
 use crate::rule_warning::warn_about_rules;
 use crate::snapshot::{
-    Catalog, ImageEntry, SandboxEntry, SavedRow, SavedSandbox, Snapshot, open_image,
+    Catalog, ImageEntry, SandboxEntry, SavedRow, SavedSandbox, Snapshot, describe_row, open_image,
+    open_sealed,
 };
 
 /// How long the collection before the return of a removed sandbox waits for uploads.
@@ -63,6 +65,7 @@ pub async fn restore_backup(
             backup: snapshot.info,
             sandboxes: Vec::new(),
             images: Vec::new(),
+            volumes: Vec::new(),
             existing: Vec::new(),
             warnings: Vec::new(),
             stored_bytes: 0,
@@ -143,10 +146,50 @@ impl Restorer<'_> {
             self.note_failure(format!("sandbox {}", entry.name), restored)?;
         }
         for image in &catalog.images {
-            if is_all || self.used_images.contains(&image.tree) || image.serves_all() {
-                let restored = self.restore_image(image).await;
-                self.note_failure(format!("image {}", image.name), restored)?;
+            let restored = match find_volume_name(&image.name) {
+                Some(name) => self.restore_volume(name, image, catalog, is_all).await,
+                None if is_all || self.used_images.contains(&image.tree) || image.serves_all() => {
+                    self.restore_image(image).await
+                }
+                None => continue,
+            };
+            self.note_failure(describe_row(&image.name), restored)?;
+        }
+        Ok(())
+    }
+
+    /// Restores a volume that the cluster lacks: with all others, or with its writer.
+    async fn restore_volume(
+        &mut self,
+        name: &str,
+        row: &ImageEntry,
+        catalog: &Catalog,
+        is_all: bool,
+    ) -> Result<()> {
+        let (store, record) = (&self.destination.store, self.reader.read_blob(&row.record));
+        let named = open_sealed::<VolumeRecord>(self.key, &record.await?)?.writer;
+        let named = named.map(|writer| writer.id);
+        let writer = catalog.sandboxes.iter().find(|s| Some(s.id) == named);
+        if !is_all && writer.is_none() {
+            return Ok(());
+        }
+        if let Some(existing) = store.image(&row.name).await? {
+            let present = open_sealed::<VolumeRecord>(self.key, &existing)?.writer;
+            if let Some(writer) = writer.filter(|_| present.map(|writer| writer.id) != named) {
+                let reason = format!(
+                    "it has a copy of the volume {name}, and the volume in the cluster is unchanged"
+                );
+                self.warn(writer, reason);
             }
+            return Ok(());
+        }
+        self.restore_image(row).await?;
+        self.result.volumes.push(name.to_owned());
+        if let Some(writer) = writer
+            && store.sandbox(writer.id).await?.is_none()
+        {
+            let text = format!("it lacks the changes of its writer {}", writer.name);
+            return Err(BackupError::new(ErrorKind::Failed, text));
         }
         Ok(())
     }

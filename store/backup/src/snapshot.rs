@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use tidepool_proto::api::backup::BackupInfo;
 use tidepool_proto::api::{ImageInfo, LAYER_PREFIX, SandboxState, unqualify_image_name};
 use tidepool_proto::sealed::SealedRecord;
+use tidepool_proto::volume::find_volume_name;
 use tidepool_proto::{ChunkName, DomainKey, Epoch, ErrorKind, SandboxId, TreeId, TurnNo};
 
 use crate::error::{BackupError, Result};
@@ -28,6 +29,7 @@ pub(crate) struct Snapshot {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Catalog {
     pub(crate) sandboxes: Vec<SandboxEntry>,
+    /// Volumes are hidden images.
     pub(crate) images: Vec<ImageEntry>,
     /// The secrets of the domain.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -69,7 +71,17 @@ impl ImageEntry {
 
     /// Whether any sandbox may need it, as it does the init of an older release.
     pub(crate) fn serves_all(&self) -> bool {
-        self.public_name().is_none() && !unqualify_image_name(&self.name).starts_with(LAYER_PREFIX)
+        self.public_name().is_none()
+            && !unqualify_image_name(&self.name).starts_with(LAYER_PREFIX)
+            && find_volume_name(&self.name).is_none()
+    }
+}
+
+/// Names the image or the volume in a row, for the list of problems.
+pub(crate) fn describe_row(row: &str) -> String {
+    match find_volume_name(row) {
+        Some(volume) => format!("volume {volume}"),
+        None => format!("image {row}"),
     }
 }
 
@@ -119,5 +131,9 @@ pub(crate) fn open_image(key: &DomainKey, record: &[u8]) -> Result<ImageInfo> {
     if record.starts_with(b"{") {
         return decode_json(record);
     }
+    open_sealed(key, record)
+}
+
+pub(crate) fn open_sealed<T: DeserializeOwned>(key: &DomainKey, record: &[u8]) -> Result<T> {
     decode_json(&SealedRecord::decode(record)?.open(key)?)
 }

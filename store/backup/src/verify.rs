@@ -11,7 +11,7 @@ use crate::error::{BackupError, Result};
 use crate::index::PackId;
 use crate::pack_reader::PackReader;
 use crate::repository::{PACKS, Progress, Repository, name_object};
-use crate::snapshot::{Catalog, ImageEntry, SandboxEntry, SavedSandbox};
+use crate::snapshot::{Catalog, ImageEntry, SandboxEntry, SavedSandbox, describe_row};
 use crate::walk::Walk;
 
 const PARALLEL_PACKS: usize = 3;
@@ -124,7 +124,7 @@ impl Verifier {
         };
         for image in &catalog.images {
             let checked = self.check_image(image).await;
-            note(format!("image {}", image.name), checked)?;
+            note(describe_row(&image.name), checked)?;
         }
         for sandbox in &catalog.sandboxes {
             let checked = self.check_sandbox(sandbox).await;

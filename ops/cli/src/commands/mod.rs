@@ -37,6 +37,7 @@ pub(crate) mod token;
 pub(crate) mod top;
 pub(crate) mod transaction;
 pub(crate) mod turn;
+pub(crate) mod volume;
 pub(crate) mod write;
 
 use tidepool_host_client::calls;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use tidepool_host_client::{Call, calls};
+use tidepool_proto::api::volumes::{ImageMount, VolumeMount};
 use tidepool_proto::api::{
     CreateSandbox, Fallback, Isolation, MountSpec, MoveSandbox, OnExpiry, ResultDurability,
     SandboxInfo, SandboxRange, SandboxState,
@@ -20,6 +21,7 @@ use crate::commands::events::warn_of_cut_request;
 use crate::commands::image_pull::create_with_login;
 use crate::commands::lifetime::{RenewArgs, renew_sandbox};
 use crate::commands::sandbox_text::{describe, describe_list};
+use crate::commands::volume::{parse_image_mount, parse_volume};
 use crate::commands::{name_state_or_sleep, warn_about_gaps, warn_about_unrecognized_requests};
 use crate::failure::{Failure, kind_name};
 use crate::help;
@@ -156,6 +158,12 @@ pub(crate) struct SandboxOptions {
     /// Mount a host directory; checkpoints do not include its files
     #[arg(long, value_name = "SOURCE:TARGET[:ro]", value_parser = parse_mount)]
     mount: Vec<MountSpec>,
+    /// Attach a named volume, as its only writer or with :ro as a reader; repeatable
+    #[arg(long, value_name = "NAME:PATH[:ro]", value_parser = parse_volume)]
+    volume: Vec<VolumeMount>,
+    /// Mount the files of an image at a path, read-only; repeatable
+    #[arg(long, value_name = "IMAGE:PATH", value_parser = parse_image_mount)]
+    mount_image: Vec<ImageMount>,
     /// Take no checkpoint for a turn that changes only paths which match this gitignore pattern;
     /// repeatable
     #[arg(long, value_name = "PATTERN")]
@@ -277,6 +285,8 @@ impl SandboxOptions {
             private_networks: self.private_networks,
             egress: self.egress.into_policy(),
             mounts: self.mount,
+            volumes: self.volume,
+            image_mounts: self.mount_image,
             ignore: self.ignore,
             agent: self.agent,
             model_urls: self.model_url.into_iter().collect(),

@@ -143,6 +143,9 @@ pub(crate) fn describe(s: &SandboxInfo) -> String {
             format!("the agent got {answers} without a checkpoint"),
         ));
     }
+    if !s.volumes.is_empty() {
+        rows.push(("volumes", super::volume::describe_attached(&s.volumes)));
+    }
     if !s.needs.is_empty() {
         rows.push(("needs", human::escape(&s.needs.join(", "))));
     }

@@ -10,6 +10,7 @@ use axum::http::{HeaderMap, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tidepool_host_client::{Call, calls};
+use tidepool_proto::api::volumes::VolumeMount;
 use tidepool_proto::api::{
     CreateSandbox, ExecRequest, ForkMany, ForkRequest, Forks, ImageInfo, MAX_FORKS,
     is_registry_name,
@@ -50,6 +51,7 @@ pub(super) struct NewSandbox {
     auto_pause: Option<bool>,
     auto_pause_memory: Option<bool>,
     auto_resume: Option<AutoResume>,
+    volume_mounts: Option<Vec<VolumeMount>>,
 }
 
 #[derive(Deserialize)]
@@ -87,6 +89,7 @@ impl NewSandbox {
             auto_pause: self.auto_pause.unwrap_or(false),
             auto_resume: self.auto_resume.as_ref().is_some_and(|a| a.enabled),
             auto_pause_drops_memory: self.auto_pause_memory == Some(false),
+            volume_mounts: self.volume_mounts.clone().unwrap_or_default(),
             ..Record::default()
         }
     }
@@ -179,6 +182,7 @@ async fn start_image(sandbox: &Sandbox, image: &str, new: &NewSandbox) -> Result
         cpu_millis: new.cpu_millis(),
         memory_bytes: new.memory_mb.map(|mb| u64::from(mb) << 20),
         network: record.has_internet,
+        volumes: record.list_volumes()?,
         egress: record.network.build_policy(record.has_internet)?,
         annotation: record.encode(),
         key: sandbox.id.clone(),
@@ -212,6 +216,9 @@ async fn start_snapshot(
         ));
     }
     let mut record = new.build_record();
+    if !record.volume_mounts.is_empty() {
+        return Err(Error::not_offered("volumes in a sandbox from a snapshot"));
+    }
     record.env = taken.env.into_iter().chain(record.env).collect();
     let egress = record.network.build_policy(record.has_internet)?;
     if egress.is_none() {
@@ -251,6 +258,12 @@ pub(super) async fn fork_sandbox(
         end_ms: compute_end_ms(new.timeout).max(compute_end_ms(None)),
         ..parent.read_record().await?
     };
+    // Under E2B, the writes of a fork would reach the volume.
+    if record.list_volumes()?.iter().any(|mount| !mount.read_only) {
+        return Err(Error::not_offered(
+            "forks of a sandbox that writes a volume",
+        ));
+    }
     let count = new.count.unwrap_or(1);
     let request = ForkMany {
         name: generate_id(),

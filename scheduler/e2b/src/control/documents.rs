@@ -73,7 +73,6 @@ fn is_met_anyway(option: &str, value: &Value) -> bool {
         ("memory" | "autoPauseMemory" | "allowPublicTraffic", Value::Bool(is_set)) => *is_set,
         ("autoPause" | "randomizedPlaceholder", Value::Bool(false)) | (_, Value::Null) => true,
         ("network", Value::Object(inner)) => inner.iter().all(|(n, v)| is_met_anyway(n, v)),
-        ("volumeMounts", Value::Array(list)) => list.is_empty(),
         _ => false,
     }
 }
@@ -102,6 +101,9 @@ pub(super) fn describe_sandbox(sandbox: &Sandbox, record: &Record, limits: Sandb
             "onTimeout": if record.auto_pause { "pause" } else { "kill" },
         },
     });
+    if !record.volume_mounts.is_empty() {
+        document["volumeMounts"] = json!(record.volume_mounts);
+    }
     if !record.network.is_plain() {
         document["network"] = json!(record.network);
     }

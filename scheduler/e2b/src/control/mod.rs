@@ -20,7 +20,7 @@ use axum::routing::{delete, get, post, put};
 use crate::admission::admit_api_key;
 use crate::error::{Code, Result};
 use crate::gateway::Gateway;
-use crate::templates;
+use crate::{templates, volumes};
 
 pub(crate) fn router(gateway: &Arc<Gateway>) -> Router<Arc<Gateway>> {
     let one = |rest: &str| format!("/sandboxes/{{id}}{rest}");
@@ -65,6 +65,7 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router<Arc<Gateway>> {
         .route("/templates/{id}", delete(snapshots::delete_snapshot))
         .route("/templates/aliases/{name}", get(creation::show_alias))
         .merge(templates::list_routes())
+        .merge(volumes::list_routes())
         .route_layer(from_fn_with_state(gateway.clone(), admit_request))
         // No handler can ask for the gateway of the API key.
         .with_state(())

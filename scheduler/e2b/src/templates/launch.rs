@@ -68,8 +68,8 @@ pub(crate) async fn find_snapshot_of_build(
 }
 
 impl BuildSnapshot {
-    /// Starts a sandbox as a fork. One that needs other limits or rules starts from the files
-    /// alone, and runs the start command itself.
+    /// Starts a sandbox as a fork. One that needs volumes, other limits or rules starts from the
+    /// files alone, and runs the start command itself.
     pub(crate) async fn start_sandbox(
         &self,
         sandbox: &Sandbox,
@@ -81,6 +81,7 @@ impl BuildSnapshot {
         let host = &sandbox.gateway.host;
         if record.has_internet
             && record.network.is_plain()
+            && record.volume_mounts.is_empty()
             && memory_mb.is_none_or(|mb| Some(mb) == launch.resources.memory_mb)
         {
             let fork = ForkRequest {
@@ -137,6 +138,7 @@ impl Launch {
             disk_bytes: self.resources.disk_mb.map(|mb| u64::from(mb) << 20),
             cpu_millis: self.resources.cpus.map(|cpus| cpus.saturating_mul(1000)),
             network: record.has_internet,
+            volumes: record.list_volumes()?,
             egress: record.network.build_policy(record.has_internet)?,
             annotation: record.encode(),
             key: sandbox.id.clone(),

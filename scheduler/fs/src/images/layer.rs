@@ -223,7 +223,7 @@ fn store_page(
 }
 
 /// Stores the sorted entries of the directory at `path`.
-pub(super) fn store_node(
+pub(crate) fn store_node(
     entries: Vec<Entry>,
     path: &[u8],
     key: &DomainKey,
@@ -239,7 +239,7 @@ pub(super) fn store_node(
     Ok(Some(blob.map_err(|e| chunking_error(path, e))?))
 }
 
-pub(super) fn store_root(
+pub(crate) fn store_root(
     meta: Meta,
     children: Option<BlobRef>,
     key: &DomainKey,

@@ -42,6 +42,7 @@ use documents::{Configuration, Platform, is_saved_list};
 pub use error::ImageError;
 use error::io_error;
 pub use layer::{StoredTree, store_layer};
+pub(crate) use layer::{store_node, store_root};
 pub use stack::stack_layers;
 use unpacker::Unpacker;
 pub use unpacker::{ImportLimits, OnProgress};

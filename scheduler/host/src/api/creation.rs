@@ -102,10 +102,14 @@ impl Creation {
     async fn create_there(&mut self, target: &Placement, why: &str) -> Result<SandboxInfo> {
         let (images, request) = (&self.host.images, &self.request);
         // The other host may lack this one's registries and accounts.
-        if images.find_image(&request.image).await.is_err() {
-            // A team that may store no more must not pull.
-            create::admit_to_team(&self.host, &request.name).await?;
-            images.obtain_image(&request.image, &self.report).await?;
+        let mut names = vec![&request.image];
+        names.extend(request.image_mounts.iter().map(|mount| &mount.image));
+        for name in names {
+            if images.find_image(name).await.is_err() {
+                // A team that may store no more must not pull.
+                create::admit_to_team(&self.host, &request.name).await?;
+                images.obtain_image(name, &self.report).await?;
+            }
         }
         // With a key, the next host finds a sandbox whose response was lost.
         self.request.key = checked_key(self.request.key.clone(), "create")?;

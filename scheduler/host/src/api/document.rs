@@ -10,9 +10,10 @@ use super::responses::{BYTES, LINES};
 const INTRODUCTION: &str = include_str!("introduction.md");
 
 /// The groups of requests, in the order of the reference.
-const TAGS: [(&str, &str); 14] = [
+const TAGS: [(&str, &str); 15] = [
     ("images", "The file systems that sandboxes start from."),
     ("sandboxes", "Every host answers for every sandbox."),
+    ("volumes", "Directories that outlive sandboxes."),
     ("commands", "A command is named by its idempotency key."),
     ("files and ports", "These requests wait for a failover."),
     ("checkpoints", "Turns, restores, forks and merges."),
@@ -107,6 +108,7 @@ fn describe_parameter(name: &str) -> Value {
         "checkpoint" => ("An id, a unique prefix, or a turn as `@N`.", text),
         "key" => ("The idempotency key of a running command.", text),
         "secret" => ("The name of a secret.", text),
+        "volume" => ("The name of a volume.", text),
         "team" => ("The name of a team.", text),
         "token" => ("The id of a token.", text),
         "service" => ("The name of a model service, such as `anthropic`.", text),

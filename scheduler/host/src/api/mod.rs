@@ -34,6 +34,7 @@ mod strict;
 mod teams;
 mod unread_body;
 mod views;
+mod volumes;
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -84,6 +85,8 @@ pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
         .merge_from(store::list_routes().into_openapi())
         .merge_from(backups::list_routes().into_openapi())
         .merge_from(images::list_routes().into_openapi())
+        .merge_from(volumes::list_own_routes().into_openapi())
+        .merge_from(volumes::list_changing_routes().into_openapi())
         .merge_from(sandboxes::list_own_routes().into_openapi())
         .merge_from(labels::list_routes().into_openapi())
         .merge_from(lifetimes::list_routes().into_openapi())
@@ -135,6 +138,7 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .merge(lifetimes::list_routes())
         .merge(events::list_routes())
         .merge(images::list_routes())
+        .merge(volumes::build_router(&host))
         .merge(views::list_routes())
         .merge(egress::list_own_routes())
         .merge(builds::list_routes())

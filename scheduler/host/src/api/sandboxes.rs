@@ -33,6 +33,7 @@ use crate::membership::peers::FORWARDED;
 use crate::operations::egress::add_waiting_writes;
 use crate::operations::restore::Restore;
 use crate::operations::salvage::salvage_sandbox;
+use crate::operations::volume_writers::mark_lost_volumes;
 use crate::operations::{annotations, checkpoint, commands, exec, history, lifecycle, pause};
 use crate::progress::QUEUED_EVENTS;
 
@@ -210,6 +211,7 @@ async fn show_sandbox(
 ) -> Result<Json<SandboxInfo>> {
     let mut info = host.locator().show_sandbox(&name).await?;
     add_waiting_writes(&host, &mut info).await;
+    mark_lost_volumes(&host, &mut info).await;
     Ok(Json(info))
 }
 

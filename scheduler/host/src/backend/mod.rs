@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use tidepool_builder::Executor;
 use tidepool_proto::api::{BuildEvent, HostStatus};
 use tidepool_proto::manifest::{Compat, Manifest};
-use tidepool_proto::{ErrorKind, SandboxId, TreeId};
+use tidepool_proto::{ErrorKind, SandboxId, TreeId, TurnNo};
 use tidepool_runtime::{InitClient, Key, SandboxName, SandboxSpec};
 use tokio::sync::mpsc;
 
@@ -27,6 +27,9 @@ use crate::store::checkpoint_notes::CheckpointNotes;
 
 /// Begins the names of the instances in which builds run, and of others without a sandbox.
 pub(crate) const BUILD_PREFIX: &str = "build-";
+
+/// The turn in the manifest of files that a new sandbox begins with. No store has that manifest.
+pub(crate) const BEFORE_CREATION: TurnNo = TurnNo(0);
 
 /// A way to run sandboxes.
 #[async_trait]

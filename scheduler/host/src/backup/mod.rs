@@ -31,6 +31,7 @@ use crate::host::Host;
 use crate::host::listing::list_everywhere;
 use crate::progress::Reporter;
 use crate::teams::restored_rows::RestoredRows;
+use crate::volumes::Volumes;
 
 pub(crate) struct Backups {
     host: Arc<Host>,
@@ -305,6 +306,7 @@ impl Backups {
             operator: self.operator.clone(),
             progress: forward_progress(report.clone()),
         };
+        Volumes(&self.host.store).release_abandoned().await?;
         let mut restored = backup::restore_backup(&repository, request, &destination).await?;
         let warning = rows.warn_about_tokens(&self.host.teams.tokens).await;
         restored.warnings.extend(warning);

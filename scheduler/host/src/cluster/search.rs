@@ -85,6 +85,11 @@ impl<'a> Search<'a> {
         if request.ttl_s.is_some() || !request.labels.is_empty() {
             avoid_older_hosts(&mut way);
         }
+        if let Way::Advised(demand) = &mut way
+            && request.has_volumes()
+        {
+            demand.needs.push(tidepool_proto::needs::VOLUMES.into());
+        }
         if matches!(way, Way::Named(_)) && !request.mounts.is_empty() {
             let text =
                 "mounts are directories of the host that is asked; ask the named host itself";

@@ -8,7 +8,7 @@ use tidepool_fs::ext4::InodeStamps;
 use tidepool_proto::manifest::{Compat, Manifest};
 use tidepool_proto::{SandboxId, TreeId};
 
-use crate::backend::{offer_files_only, offer_salvage};
+use crate::backend::{BEFORE_CREATION, offer_files_only, offer_salvage};
 use crate::container::host::ContainerHost;
 use crate::container::memory::shared_images::StagedImages;
 use crate::disks::computed::DiskOrder;
@@ -25,6 +25,8 @@ pub(crate) struct StagedCheckpoint {
     pub(crate) images: Option<Arc<StagedImages>>,
     /// The machine that dumped those images.
     pub(crate) dumped_on: Option<Compat>,
+    /// No container has run on these files.
+    pub(crate) is_new: bool,
     /// Bytes that came from the store.
     pub(crate) fetched: u64,
 }
@@ -95,6 +97,7 @@ impl ContainerHost {
             files,
             images,
             dumped_on: manifest.processes.as_ref().map(|p| p.compat.clone()),
+            is_new: manifest.turn == BEFORE_CREATION,
             fetched: from_files + from_images,
         })
     }

@@ -10,7 +10,7 @@ use tidepool_inspector::memory::MemoryFiles;
 use tidepool_inspector::observation::Baseline;
 use tidepool_proto::manifest::Compat;
 use tidepool_proto::teams::strip_team;
-use tidepool_runtime::{Created, State, update_git_config, update_library};
+use tidepool_runtime::{Created, FirstFiles, State, update_git_config, update_library};
 
 use crate::backend::{Adoption, Launch, Started, offer_files_only};
 use crate::container::capturer::ContainerCapturer;
@@ -60,6 +60,9 @@ impl<'a> Starter<'a> {
             }
             None => self.start_init(report).await?,
         };
+        if staged.is_new {
+            self.write_first_files().await?;
+        }
         running.large_files = large_files;
         let warnings = runtime.read_restore_warnings(&launch.name);
         let lost = warnings
@@ -203,6 +206,14 @@ impl<'a> Starter<'a> {
             baseline: Baseline::default(),
             pages: Arc::default(),
         })
+    }
+
+    /// The runtime writes these by itself only into an empty upper.
+    async fn write_first_files(&self) -> Result<()> {
+        let (resources, launch) = (self.host.runtime.resources(), self.launch);
+        let files = FirstFiles::new(&launch.spec.hostname, launch.spec.network);
+        let written = resources.edit_files(&launch.name, move |root, _| files.write(root, true));
+        Ok(written.await??)
     }
 
     /// Updates the files that an earlier release has written into the sandbox.

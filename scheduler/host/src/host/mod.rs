@@ -43,6 +43,8 @@ pub struct Host {
     pub(crate) claims: Claims,
     /// Held, by team, during a change of its reservations.
     pub(crate) reserving: KeyedLocks,
+    /// Held, by volume, during a change of its files from outside a sandbox.
+    pub(crate) editing_volumes: KeyedLocks,
     /// Failed creations that a host without a cluster could not delete yet.
     pub(crate) undeleted: parking_lot::Mutex<Vec<SandboxId>>,
     /// The store is known to have the row that announces times to live.
@@ -71,6 +73,7 @@ impl Host {
             launcher: Launcher::new(context.clone(), deaths),
             claims: Claims::new(context.store.client.clone(), membership.clone()),
             reserving: KeyedLocks::default(),
+            editing_volumes: KeyedLocks::default(),
             undeleted: Default::default(),
             has_lifetimes: AtomicBool::new(false),
             membership,

@@ -65,6 +65,12 @@ impl Claims {
         Ok(found.is_some_and(|(_, assignment)| assignment.wanted))
     }
 
+    /// Returns the version of a sandbox's assignment, or 0 if it has none.
+    pub(crate) async fn read_version(&self, sandbox: SandboxId) -> Result<u64> {
+        let found = self.find_assignment(sandbox).await?;
+        Ok(found.map_or(0, |(_, assignment)| assignment.version))
+    }
+
     /// Tells the store that a sandbox is not `wanted`: no host starts it until a user asks.
     pub(crate) async fn stop_assignment(&self, sandbox: SandboxId) -> Result<()> {
         let Some((me, assignment)) = self.find_assignment(sandbox).await? else {

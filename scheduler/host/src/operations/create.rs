@@ -24,6 +24,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::key::{FILE_JOB_PREFIX, generate_key};
 use crate::models::list_variables;
+use crate::operations::attach::{self, Attachments};
 use crate::operations::egress::apply_policy;
 use crate::operations::isolation::{add_need, choose_isolation, choose_memory};
 use crate::operations::lifecycle::discard_sandbox;
@@ -56,12 +57,17 @@ pub(crate) async fn create_sandbox(
     check_sandbox_name(&request.name)?;
     host.check_needs(&request.needs)?;
     check_labels(&request.labels).map_err(HostError::invalid)?;
+    attach::check_request(&request)?;
     let origin = Origin::of(&request.key, &request)?;
     let team = admit_to_team(host, &request.name).await?;
     let image = host.images.obtain_image(&request.image, &report).await?;
     let workdir = (request.cwd.is_none() && image.cwd.len() > 1).then(|| image.cwd.clone());
+    let mut attachments = Attachments::prepare(host, &request, &image, &report).await?;
     let policy = request.egress.clone();
     let mut record = build_record(host, request, image, origin, team.as_ref())?;
+    if let Some(attachments) = &attachments {
+        attachments.add_to(&mut record)?;
+    }
     join_team(&mut record, team.as_ref());
     add_need(host, &mut record)?;
     if let Some(policy) = policy {
@@ -82,13 +88,20 @@ pub(crate) async fn create_sandbox(
     };
     let mut state = sandbox.lock_turn_state().await;
     let started = async {
-        let running = host.launcher.start_fresh(&sandbox, state.epoch, &report);
-        let init = state.running.insert(running.await?).init.clone();
+        let epoch = state.epoch;
+        let running = match &mut attachments {
+            Some(mounts) => Box::pin(mounts.start(host, &sandbox, epoch, &report)).await,
+            None => host.launcher.start_fresh(&sandbox, epoch, &report).await,
+        };
+        let init = state.running.insert(running?).init.clone();
         if let Some(dir) = &workdir {
             make_workdir(&init, dir).await?;
         }
         host.publish_running(&sandbox, &state).await;
-        let creation = FinishedCommand::new("create".into(), String::new());
+        let creation = FinishedCommand {
+            rests_on: attachments.as_ref().map(Attachments::round),
+            ..FinishedCommand::new("create".into(), String::new())
+        };
         sandbox.end_turn(host, &mut state, creation, None).await
     };
     if let Err(e) = started.await {
@@ -175,6 +188,7 @@ fn build_record(
         has_expired: false,
         labels: request.labels,
         needs: request.needs,
+        volumes: Vec::new(),
         egress: None,
         unknown: UnknownFields::default(),
     })

@@ -257,6 +257,7 @@ fn build_record(
         has_expired: false,
         labels: parent.record.labels.clone(),
         needs: parent.record.needs.clone(),
+        volumes: parent.record.list_volumes_of_fork(),
         egress: None,
         // Other fields may tell of the parent's own state.
         unknown: parent.record.unknown.select_within("spec"),

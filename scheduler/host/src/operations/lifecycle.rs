@@ -12,6 +12,9 @@ use crate::operations::give_up::{
     Processes, finish_model_requests, note_cut_requests, save_instance,
 };
 use crate::operations::quotas::QuotaShare;
+use crate::operations::volume_writers::{
+    commit_last_changes, fence_others, release_volumes, save_volumes,
+};
 use crate::sandbox::{Sandbox, TurnState};
 
 /// The time in which the store has to note a stop.
@@ -84,6 +87,11 @@ async fn end_until_restored(host: &Host, sandbox: &Sandbox, state: &mut TurnStat
         let ended = sandbox.write_pause(&host.store, state.epoch, None);
         let _ = tokio::time::timeout(MARK_TIME, ended).await;
     }
+    if let Err(e) = save_volumes(host, sandbox).await {
+        let name = &sandbox.record.name;
+        tracing::warn!(sandbox = %name, error = %e, "no rule will expire a stopped sandbox");
+        return Ok(());
+    }
     // Without the mark the sandbox only stays, so a store that is away must not hold up its end.
     let mark = host.store.client.mark_stopped(sandbox.id, state.epoch);
     let marked = tokio::time::timeout(MARK_TIME, mark).await;
@@ -101,10 +109,11 @@ pub(crate) async fn remove_sandbox(
     delete_checkpoints: bool,
 ) -> Result<()> {
     let sandbox = host.sandboxes.find(which)?;
+    if delete_checkpoints && sandbox.record.writes_volumes() {
+        return Box::pin(remove_writer(host, &sandbox)).await;
+    }
     let mut state = sandbox.lock_turn_state().await;
-    // This cancels a restore that is due after lack of memory, or after a reboot.
-    host.comebacks.remove(sandbox.id);
-    sandbox.note(LifeEvent::Dismissed);
+    dismiss(host, &sandbox);
     if delete_checkpoints {
         if state.running.is_none()
             && let Some(known) = host.store.client.sandbox(sandbox.id).await?
@@ -116,6 +125,22 @@ pub(crate) async fn remove_sandbox(
     } else {
         end_until_restored(host, &sandbox, &mut state).await
     }
+}
+
+/// Deletes a sandbox whose volumes get its last files.
+async fn remove_writer(host: &Host, sandbox: &Sandbox) -> Result<()> {
+    let mut state = commit_last_changes(host, sandbox).await;
+    dismiss(host, sandbox);
+    if state.running.is_none() {
+        fence_others(host, sandbox, &mut state).await?;
+    }
+    delete_sandbox(host, sandbox, &mut state).await
+}
+
+/// Cancels a restore that is due after lack of memory, or after a reboot.
+fn dismiss(host: &Host, sandbox: &Sandbox) {
+    host.comebacks.remove(sandbox.id);
+    sandbox.note(LifeEvent::Dismissed);
 }
 
 /// Deletes a sandbox whose creation failed and was not reported. If that fails too, the cluster
@@ -152,8 +177,10 @@ pub(crate) async fn delete_sandbox(
     sandbox.note(LifeEvent::BeginStop(state.epoch));
     host.launcher.tear_down(sandbox, state).await?;
     QuotaShare::of(host, sandbox).release().await;
+    save_volumes(host, sandbox).await?;
     let client = &host.store.client;
     client.remove_sandbox(sandbox.id, state.epoch).await?;
+    release_volumes(host, sandbox).await;
     host.disks.replaced.discard_of_sandbox(sandbox.id);
     host.sandboxes.remove(sandbox.id);
     host.comebacks.remove(sandbox.id);

@@ -81,6 +81,34 @@ pub(crate) async fn merge_sandbox(
     }
 }
 
+/// Gives a sandbox the changes from its checkpoint `base` to the tree `upper`, as one turn. They
+/// replace its own changes of the same paths. The caller has begun the turn.
+pub(super) async fn apply_upper(
+    (host, sandbox): (&Arc<Host>, &Arc<Sandbox>),
+    state: &mut TurnState,
+    base: (CheckpointId, Manifest),
+    upper: TreeId,
+    turn: FinishedCommand,
+) -> Result<()> {
+    let mut theirs = base.clone();
+    theirs.1.upper = upper;
+    let merge = SandboxMerge {
+        host: host.clone(),
+        sandbox: sandbox.clone(),
+        from: String::new(),
+        base,
+        theirs,
+        prefer: Some(MergeSide::Theirs),
+    };
+    let silent = Reporter::silent();
+    let (found, trees) = merge.compare(merge.base.1.upper, &silent).await?;
+    let running = sandbox.active_here(state)?;
+    let room = running.instance.read_free_bytes().await?;
+    let trees = merge.fetch(found, trees, room).await?;
+    merge.merge_frozen(running, trees).await?;
+    sandbox.end_turn(host, state, turn, None).await.map(drop)
+}
+
 impl SandboxMerge {
     /// Tells what the merge would change, going by the newest checkpoints.
     async fn preview(&self, report: &Reporter) -> Result<MergeInfo> {

@@ -2,6 +2,7 @@
 //! them with the [`Host`](crate::host::Host).
 
 pub(crate) mod annotations;
+mod attach;
 pub(crate) mod background;
 pub(crate) mod changes;
 pub(crate) mod checkpoint;
@@ -37,3 +38,5 @@ pub(crate) mod teams;
 pub(crate) mod transactions;
 pub(crate) mod turn_output;
 mod verification;
+pub(crate) mod volume_files;
+pub(crate) mod volume_writers;

@@ -12,6 +12,7 @@ use crate::operations::quotas::{count_anew, survey_running};
 use crate::sandbox::record::SandboxRecord;
 use crate::teams::grants::Withdrawn;
 use crate::teams::{CACHE_TIME, Team};
+use crate::volumes::Volumes;
 
 const MAX_TEAMS: usize = 1000;
 const MAX_LISTED: usize = 200;
@@ -187,7 +188,9 @@ async fn check_empty(host: &Host, team: &str) -> Result<()> {
         .await?
         .into_iter()
         .map(|s| ("secret", s.info.name));
-    let mut all = sandboxes.chain(images).chain(secrets);
+    let volumes = Volumes(&host.store).list(Some(team)).await?.into_iter();
+    let volumes = volumes.map(|v| ("volume", v.name));
+    let mut all = sandboxes.chain(images).chain(secrets).chain(volumes);
     match all.find(|(_, name)| find_team(name) == Some(team)) {
         Some((kind, name)) => Err(HostError::conflict(format!(
             "team {team} still has the {kind} {name}; remove that first"

@@ -231,7 +231,10 @@ impl Sandbox {
         // The rules were checked at creation. If this version cannot read them, nothing is ignored.
         let ignore =
             list_ignore_rules(&config.ignore, &record.agent, &record.ignore).unwrap_or_default();
-        let rules = IgnoreRules::new(&ignore).unwrap_or_default();
+        let mut rules = IgnoreRules::new(&ignore).unwrap_or_default();
+        for volume in record.iter_written_volumes() {
+            rules.exempt_dir(&volume.path);
+        }
         let sandbox = Self {
             sleep: SleepState::default(),
             model_requests: Arc::default(),
@@ -318,6 +321,7 @@ impl Sandbox {
             ignore: self.ignore.clone(),
             agent: self.record.agent.clone(),
             needs: self.record.needs.clone(),
+            volumes: self.record.volumes.clone(),
             last_death: p.life.last_death().cloned(),
             stranded: None,
             arrival: p.arrival,

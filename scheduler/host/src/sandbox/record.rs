@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tidepool_egress::Authority;
 use tidepool_proto::api::egress::EgressPolicy;
+use tidepool_proto::api::volumes::{AttachedVolume, VolumeAccess};
 use tidepool_proto::api::{Lifetime, ResultDurability};
 use tidepool_proto::labels::Labels;
 use tidepool_proto::manifest::Manifest;
@@ -26,6 +27,9 @@ use crate::store::transfer::Store;
 use crate::store::unsealed::TurnsDigest;
 
 const MAX_ANNOTATION_BYTES: usize = 128 << 10;
+/// The record of a volume's writer lies in this field, so that hosts of 0.4.0 skip it. They would
+/// remove the sandbox without saving its volumes.
+const WRITER_FIELD: &str = "volume_writer";
 
 /// A sandbox's record in the store, as sealed JSON.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -97,6 +101,9 @@ pub struct SandboxRecord {
     /// Set if its traffic is filtered. The policy is current only in the store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<EgressRecord>,
+    /// Its volumes and mounted images. They never change.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<AttachedVolume>,
     #[serde(skip)]
     pub(crate) unknown: UnknownFields,
 }
@@ -125,9 +132,12 @@ impl SandboxRecord {
     /// needs a later release and has a form that only that one knows.
     pub(crate) fn open(store: &Store, stored: &StoredSandbox) -> Result<Option<Self>> {
         let what = format!("sandbox {}", stored.name);
-        let Some(json) = store.open_record::<Value>(&what, &stored.meta)? else {
+        let Some(mut json) = store.open_record::<Value>(&what, &stored.meta)? else {
             return Ok(None);
         };
+        if let Some(inner) = json.get_mut(WRITER_FIELD).map(Value::take) {
+            json = inner;
+        }
         let needs = json["needs"].as_array().into_iter().flatten();
         let is_later = needs.filter_map(Value::as_str).any(is_of_later_release);
         let mut record = match Self::deserialize(&json) {
@@ -144,6 +154,9 @@ impl SandboxRecord {
     pub(crate) fn seal(&self, store: &Store) -> Vec<u8> {
         if self.needs.is_empty() {
             store.seal_record(&self.to_json())
+        } else if self.writes_volumes() {
+            let outer = serde_json::json!({"needs": self.needs, WRITER_FIELD: self.to_json()});
+            store.seal_record_with_needs(&outer)
         } else {
             store.seal_record_with_needs(&self.to_json())
         }
@@ -153,6 +166,26 @@ impl SandboxRecord {
         let mut json = serde_json::to_value(self).expect("a record has only text keys");
         self.unknown.add_to(&mut json);
         json
+    }
+
+    pub(crate) fn iter_written_volumes(&self) -> impl Iterator<Item = &AttachedVolume> {
+        (self.volumes.iter()).filter(|volume| volume.access == VolumeAccess::Write)
+    }
+
+    pub(crate) fn writes_volumes(&self) -> bool {
+        self.iter_written_volumes().next().is_some()
+    }
+
+    /// Lists the volumes of a fork, which has copies of those that this sandbox writes.
+    pub(crate) fn list_volumes_of_fork(&self) -> Vec<AttachedVolume> {
+        let mut volumes = self.volumes.clone();
+        for volume in volumes
+            .iter_mut()
+            .filter(|v| v.access == VolumeAccess::Write)
+        {
+            volume.access = VolumeAccess::Copy;
+        }
+        volumes
     }
 
     /// Returns whether a checkpoint of this sandbox is the copy of its parent's. Such a checkpoint

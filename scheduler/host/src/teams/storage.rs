@@ -1,5 +1,5 @@
-//! Measures the bytes that teams keep in the store: their images, and the checkpoints and recorded
-//! output of their sandboxes. See `docs/design/82-teams.md`.
+//! Measures the bytes that teams keep in the store: their images and volumes, and the checkpoints
+//! and recorded output of their sandboxes. See `docs/design/82-teams.md`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use futures::future::try_join_all;
 use tidepool_proto::api::teams::{TeamInfo, TeamSettings};
 use tidepool_proto::api::{ImageInfo, unqualify_image_name};
 use tidepool_proto::teams::{find_image_team, find_team};
+use tidepool_proto::volume::{VolumeRecord, find_volume_name};
 use tidepool_proto::{ErrorKind, ErrorReason, SandboxId};
 
 use super::tally::SandboxTally;
@@ -16,7 +17,7 @@ use crate::error::{HostError, Result};
 use crate::keyed_locks::KeyedLocks;
 use crate::store::transfer::Store;
 
-/// Each sandbox and image counts as this at least, so that their number has a bound too.
+/// Each sandbox, image and volume counts as this at least, so that their number has a bound too.
 const MIN_BYTES: u64 = 64 << 10;
 /// A measurement serves for this multiple of its duration.
 const AGE_FACTOR: u32 = 20;
@@ -47,7 +48,7 @@ impl StoredBytes {
         if let Some(quota) = (quotas.stored_bytes).filter(|quota| self.stored_bytes >= *quota) {
             return Some(format!(
                 "its quota of stored bytes is {}, and it has {}, of which {} are recorded output; \
-                 remove files or images, or sandboxes with --forget",
+                 remove files, images or volumes, or sandboxes with --forget",
                 show(quota),
                 show(self.stored_bytes),
                 show(self.output_bytes)
@@ -156,6 +157,14 @@ impl Storage {
                 && let Some(image) = self.store.open_record::<ImageInfo>(&key, &sealed)?
             {
                 bytes.stored_bytes += image.bytes.max(MIN_BYTES);
+            } else if find_volume_name(&key).and_then(find_team) == Some(team)
+                && let Some(volume) = self.store.open_record::<VolumeRecord>(&key, &sealed)?
+            {
+                // The files of a volume count with the checkpoint of its writer.
+                let writer = volume.writer.map(|writer| writer.id);
+                let has_writer = writer.is_some_and(|id| sandboxes.iter().any(|s| s.id == id));
+                let own = if has_writer { 0 } else { volume.saved.bytes };
+                bytes.stored_bytes = bytes.stored_bytes.saturating_add(own.max(MIN_BYTES));
             }
         }
         sandboxes.retain(|sandbox| find_team(&sandbox.name) == Some(team));

@@ -1,6 +1,7 @@
 //! The occasion of a turn: a command that ended, a request of an agent, or a wish for a checkpoint.
 //! Callers pass it to `Sandbox::end_turn`.
 
+use tidepool_proto::GcRound;
 use tidepool_scheduler_core::engine::Urgency;
 
 use crate::clock::now_ms;
@@ -27,6 +28,9 @@ pub(crate) struct FinishedCommand {
     pub(crate) is_whole: bool,
     /// The instance is about to end. It is frozen before the capture, and stays frozen.
     pub(crate) is_last: bool,
+    /// For a first turn: a round of the collection in which the files that the sandbox began with
+    /// were in the store.
+    pub(crate) rests_on: Option<GcRound>,
 }
 
 impl FinishedCommand {
@@ -43,6 +47,7 @@ impl FinishedCommand {
             must_commit: false,
             is_whole: false,
             is_last: false,
+            rests_on: None,
         }
     }
 

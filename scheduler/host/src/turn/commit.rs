@@ -63,7 +63,9 @@ impl NewTurn<'_> {
             round: sent.round,
             base: self.previous.map(|(id, _)| *id),
         };
-        commit_turn(host, &sandbox.record, commit, &uploaded.names).await?;
+        if !commit_in_round(host, &commit, command.rests_on).await? {
+            commit_turn(host, &sandbox.record, commit, &uploaded.names).await?;
+        }
         sandbox.metrics().count_turn(record.verdict, &record.stats);
         if record.evidence.lacks_processes().is_some() {
             METRICS.turns_without_processes.inc();
@@ -100,6 +102,30 @@ impl Sandbox {
         state.turn = record.turn;
         Ok(())
     }
+}
+
+/// Commits a turn whose chunks `round` protects, as a fork does. Without a session the store walks
+/// none of them, so the time does not depend on their number. Returns false if there is no such
+/// round, or if a collection has begun since.
+async fn commit_in_round(
+    host: &HostContext,
+    commit: &Commit,
+    round: Option<GcRound>,
+) -> Result<bool> {
+    let Some(round) = round else {
+        return Ok(false);
+    };
+    let unchecked = Commit {
+        session: None,
+        round: commit.round.lower(round),
+        ..commit.clone()
+    };
+    match host.store.client.commit(unchecked).await {
+        Err(e) if e.upload_again() => return Ok(false),
+        committed => committed?,
+    }
+    host.store.end_session(commit.session);
+    Ok(true)
 }
 
 /// Commits a turn that rests on the chunks in `names`. If a collection refuses the commit, the

@@ -17,6 +17,7 @@ use crate::resources::Resources;
 use crate::resources::cgroup_move::ExpectedMove;
 use crate::resources::destroy::clean_up_failure;
 use crate::resources::record::Record;
+use crate::root::bound_dirs::add_bound_dirs;
 use crate::root::first_files::FirstFiles;
 use crate::root::stage::Stage;
 use crate::root::user_namespace::{self, run_as_root_inside};
@@ -456,6 +457,7 @@ fn mount_stage(
     };
     overlay::mount(&record.layers, stage, ids)?;
     stage.add_programs(&record.layers.merged, init)?;
+    add_bound_dirs(stage, &spec.bound_dirs, record.ids)?;
     stage.add_sysfs(&record.netns)?;
     stage.add_host_mounts(&spec.mounts, namespace.as_fd())?;
     match user_namespace {

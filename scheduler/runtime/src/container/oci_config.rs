@@ -132,6 +132,14 @@ fn build_mounts(
     if mounts_device_number(stage, user_namespace) {
         mounts.push(bind_with(&stage.device(), Path::new(DEVICE_PATH), &["ro"]));
     }
+    // Unlike the files of the host, these may have set-id programs.
+    mounts.extend(spec.bound_dirs.iter().enumerate().map(|(index, dir)| {
+        let access = if dir.read_only { "ro" } else { "rw" };
+        json!({
+            "destination": dir.path, "type": "bind", "source": stage.bound_dir(index),
+            "options": ["bind", "rprivate", "nodev", access],
+        })
+    }));
     mounts.extend(spec.mounts.iter().enumerate().map(|(index, m)| {
         let access = if m.read_only { "ro" } else { "rw" };
         bind_with(&stage.host_mount(index), &m.target, &[access])

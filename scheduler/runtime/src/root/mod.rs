@@ -2,6 +2,7 @@
 //! The host does this work for a container, and the guest's agent does it in a microVM.
 
 pub(crate) mod boot_id;
+pub(crate) mod bound_dirs;
 pub(crate) mod device_number;
 pub(crate) mod first_files;
 pub(crate) mod identity;

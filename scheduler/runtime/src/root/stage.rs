@@ -67,6 +67,11 @@ impl Stage<'_> {
         self.0.join(format!("mount-{index}"))
     }
 
+    /// One of the directories that are mounted onto themselves.
+    pub(crate) fn bound_dir(self, index: usize) -> PathBuf {
+        self.0.join(format!("bound-{index}"))
+    }
+
     /// Process images during a restore.
     pub(crate) fn images(self) -> PathBuf {
         self.0.join("images")
@@ -184,14 +189,24 @@ impl MountCopy {
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         let resolve = ResolveFlags::NO_SYMLINKS;
         let opened = openat2(CWD, source, flags, Mode::empty(), resolve).context(cannot_open)?;
+        Self::of_opened(&opened, source)
+    }
+
+    /// As [`Self::new`], for an open file or directory with the path `source`.
+    pub(super) fn of_opened(opened: &OwnedFd, source: &Path) -> Result<Self> {
         let flags = OpenTreeFlags::OPEN_TREE_CLONE
             | OpenTreeFlags::OPEN_TREE_CLOEXEC
             | OpenTreeFlags::AT_EMPTY_PATH;
-        let mount = open_tree(&opened, "", flags).context(cannot_open)?;
+        let mount = open_tree(opened, "", flags);
         Ok(Self {
-            mount,
+            mount: mount.context(|| format!("cannot mount {}", source.display()))?,
             source: source.to_owned(),
         })
+    }
+
+    pub(super) fn forbid_writes(&self) -> Result<()> {
+        self.set_attributes(libc::MOUNT_ATTR_RDONLY, 0, 0)
+            .context(|| format!("cannot make {} read-only", self.source.display()))
     }
 
     /// Maps the ids on disk to the host ids of a user namespace, and back when files are written.

@@ -110,6 +110,10 @@ pub(super) fn describe_restored(restored: &RestoredBackup, asleep: &[SandboxId])
         human::time(restored.backup.created_ms),
         human::size(restored.stored_bytes)
     )];
+    if !restored.volumes.is_empty() {
+        let names = human::escape(&restored.volumes.join(", "));
+        lines.push(format!("restored volumes: {names}"));
+    }
     if !restored.existing.is_empty() {
         let names = human::escape(&restored.existing.join(", "));
         lines.push(format!("in the cluster already, and unchanged: {names}"));

@@ -23,7 +23,7 @@ pub(super) fn qualify_path(request: &mut Request, rule: &Rule, team: &str) -> Re
     let mut segments = Vec::from_iter(request.uri().path().split('/').map(String::from));
     for (segment, meaning) in segments.iter_mut().zip(rule.path.split('/')) {
         let qualify: Qualify = match meaning {
-            "{sandbox}" | "{secret}" => qualify,
+            "{sandbox}" | "{secret}" | "{volume}" => qualify,
             "{image}" => qualify_image,
             _ => continue,
         };
@@ -77,15 +77,16 @@ fn confine_fields(body: &mut Value, payload: Payload, team: &TeamInfo) -> Result
             )?;
             rename(&mut body["name"], qualify);
             rename(&mut body["image"], qualify_image);
+            for mount in list_items(body, "volumes") {
+                rename(find_field(mount, "name")?, qualify);
+            }
+            for mount in list_items(body, "image_mounts") {
+                rename(find_field(mount, "image")?, qualify_image);
+            }
         }
         Payload::Forks => {
             rename(&mut body["name"], qualify);
-            for name in body
-                .get_mut("names")
-                .and_then(Value::as_array_mut)
-                .into_iter()
-                .flatten()
-            {
+            for name in list_items(body, "names") {
                 rename(name, qualify);
             }
         }
@@ -102,6 +103,17 @@ fn confine_fields(body: &mut Value, payload: Payload, team: &TeamInfo) -> Result
         }
     }
     Ok(())
+}
+
+fn list_items<'a>(body: &'a mut Value, field: &str) -> &'a mut [Value] {
+    let items = body.get_mut(field).and_then(Value::as_array_mut);
+    items.map(Vec::as_mut_slice).unwrap_or_default()
+}
+
+/// Refuses a list in place of an object. The handler would take its items as the fields.
+fn find_field<'a>(object: &'a mut Value, field: &str) -> Result<&'a mut Value> {
+    let missing = || describe_unreadable(format!("a mount is no object with the field {field}"));
+    object.get_mut(field).ok_or_else(missing)
 }
 
 fn check_sandbox(request: &CreateSandbox, team: &TeamInfo) -> Result<()> {

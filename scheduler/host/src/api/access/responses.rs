@@ -13,7 +13,7 @@ use tokio_util::io::StreamReader;
 
 use crate::api::responses::LINES;
 
-/// The fields that hold the name of a sandbox, an image or a secret.
+/// The fields that hold the name of a sandbox, an image, a volume or a secret.
 const NAMES: [&str; 6] = ["name", "sandbox", "parent", "source", "image", "secret"];
 /// The fields below which users choose the keys.
 const OF_USERS: [&str; 3] = ["metadata", "labels", "retention_labels"];

@@ -75,7 +75,8 @@ impl Rule {
     }
 }
 
-/// A route without `{sandbox}`, `{image}` or `{secret}` must itself select by `Actor::team`.
+/// A route without `{sandbox}`, `{image}`, `{secret}` or `{volume}` must itself select by
+/// `Actor::team`.
 #[rustfmt::skip]
 const RULES: &[Rule] = &[
     rule("GET", "/healthz", Open),
@@ -104,6 +105,16 @@ const RULES: &[Rule] = &[
     rule("GET", "/v1/builds/context", Read),
     rule("PUT", "/v1/builds/context", Store),
     rule("POST", "/v1/builds/prune", Write),
+
+    rule("GET", "/v1/volumes", Read),
+    rule("GET", "/v1/volumes/{volume}", Read),
+    rule("POST", "/v1/volumes/{volume}", Store),
+    rule("DELETE", "/v1/volumes/{volume}", Write),
+    rule("POST", "/v1/volumes/{volume}/files", Write).raw(),
+    rule("GET", "/v1/volumes/{volume}/files/content", Read).raw(),
+    rule("PUT", "/v1/volumes/{volume}/files/content", Store).raw(),
+    rule("GET", "/v1/volumes/{volume}/files/list", Read).raw(),
+    rule("GET", "/v1/volumes/{volume}/files/stat", Read).raw(),
 
     rule("GET", "/v1/sandboxes", Read),
     rule("GET", "/v1/strict/sandboxes", Read),

@@ -87,7 +87,10 @@ class Api:
         with self.open("POST", path, {"argv": argv, **options}) as response:
             for event in read_events(path, response):
                 arrived_ms = now_ms()
-                if event["type"] in ("stdout", "stderr"):
+                if event["type"] == "started":
+                    # A command that runs again after a failover prints its output anew.
+                    output = b""
+                elif event["type"] in ("stdout", "stderr"):
                     responded_ms = responded_ms or arrived_ms
                     output += base64.b64decode(event["data"])
                 elif event["type"] == "exit":

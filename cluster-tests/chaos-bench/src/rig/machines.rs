@@ -149,7 +149,9 @@ impl Machines {
         let netns = self.network().open(number).expect("a namespace");
         let mut machine = Machine::new(number, netns, options);
         let (name, host) = (machine.name(), &mut machine.host);
-        let is_older = self.setup.is_mixed && number.is_multiple_of(2);
+        // The first host is older, since an older node cannot join a cluster of newer ones.
+        let is_odd_host = number <= LAST_HOST && (number - self.setup.store_nodes) % 2 == 1;
+        let is_older = self.setup.is_mixed && is_odd_host;
         let older = is_older.then(|| Release::find(MIXED_RELEASE));
         host.use_release(older.as_ref().or(self.release.as_ref()));
         host.add_option("--host-name", name);

@@ -116,11 +116,13 @@ pub struct Service {
     pub tmpfs: Vec<TmpfsMount>,
 }
 
-/// A command that tells whether a service is ready. The defaults are those of Docker.
+/// A command that tells whether a service is ready. An absent value comes from the check of the
+/// service's image, and only then from the defaults, which are those of Docker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct HealthCheck {
     /// The service is healthy once this ends with 0. A shell command is `["/bin/sh", "-c", TEXT]`.
+    /// Default: the command of the image's check. If that is absent too, no check runs.
     pub argv: Vec<String>,
     /// The time between two checks. Default: 30 s. Further checks run in between, so that the start
     /// does not wait for long intervals; their failures do not count.
@@ -135,6 +137,21 @@ pub struct HealthCheck {
     /// Failures do not count for so long after the start of the service. Default: 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_period_ms: Option<u64>,
+}
+
+impl HealthCheck {
+    /// Fills the gaps from the check of an image. Returns nothing if neither has a command.
+    pub fn inherit(self, of_image: Option<&Self>) -> Option<Self> {
+        let base = of_image.cloned().unwrap_or_default();
+        let argv = [self.argv, base.argv].into_iter().find(|a| !a.is_empty())?;
+        Some(Self {
+            argv,
+            interval_ms: self.interval_ms.or(base.interval_ms),
+            timeout_ms: self.timeout_ms.or(base.timeout_ms),
+            retries: self.retries.or(base.retries),
+            start_period_ms: self.start_period_ms.or(base.start_period_ms),
+        })
+    }
 }
 
 /// A service that another service waits for.

@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use super::groups::HealthCheck;
 use super::is_zero;
 use crate::ids::{DomainId, TreeId};
 
@@ -129,6 +130,9 @@ pub struct ImageConfig {
     /// A Dockerfile's `ONBUILD` instructions.
     pub on_build: Vec<String>,
     pub labels: BTreeMap<String, String>,
+    /// Its `HEALTHCHECK`. Only a service of a group runs it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health_check: Option<HealthCheck>,
 }
 
 /// An image.
@@ -164,6 +168,9 @@ pub struct ImageInfo {
     pub on_build: Vec<String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
+    /// Its `HEALTHCHECK`. Only a service of a group runs it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health_check: Option<HealthCheck>,
     /// Such as `linux/amd64`, if the image tells.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub platform: String,
@@ -198,6 +205,7 @@ impl ImageInfo {
             shell: Vec::new(),
             on_build: Vec::new(),
             labels: BTreeMap::new(),
+            health_check: None,
             platform: String::new(),
             digest: String::new(),
             layers: Vec::new(),
@@ -215,6 +223,7 @@ impl ImageInfo {
             shell: self.shell.clone(),
             on_build: self.on_build.clone(),
             labels: self.labels.clone(),
+            health_check: self.health_check.clone(),
         }
     }
 
@@ -228,6 +237,7 @@ impl ImageInfo {
             shell: config.shell,
             on_build: config.on_build,
             labels: config.labels,
+            health_check: config.health_check,
             ..self
         }
     }

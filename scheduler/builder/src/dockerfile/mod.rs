@@ -5,6 +5,7 @@
 
 mod arguments;
 mod flags;
+mod health_check;
 mod lines;
 mod mount_flag;
 pub(crate) mod plan;
@@ -12,6 +13,8 @@ mod sources;
 mod syntax;
 
 use std::collections::BTreeMap;
+
+use tidepool_proto::api::groups::HealthCheck;
 
 use self::arguments::{declare_args, list_proxies};
 use self::mount_flag::parse_mount;
@@ -150,6 +153,13 @@ impl Interpreter<'_, '_> {
                 }
             }
             Instruction::OnBuild(trigger) => stage.config.on_build.push(trigger.clone()),
+            Instruction::HealthCheck(schedule, program) => {
+                let argv = program.as_ref().map(|program| list_argv(program, stage));
+                stage.config.health_check = argv.map(|argv| HealthCheck {
+                    argv,
+                    ..schedule.clone()
+                });
+            }
             Instruction::Refused(feature) => return Err(BuildError::unsupported(feature)),
             Instruction::WithoutEffect => {}
         }

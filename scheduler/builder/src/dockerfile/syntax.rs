@@ -1,6 +1,9 @@
 //! The stages and instructions of a Dockerfile, before variables are replaced.
 
+use tidepool_proto::api::groups::HealthCheck;
+
 use super::flags::{Flags, split_assignment};
+use super::health_check::take_schedule;
 use super::lines::{HereDocument, LogicalLine, find_escape, split_lines};
 use crate::error::{BuildError, Result};
 use crate::words::split_words;
@@ -44,6 +47,8 @@ pub(super) enum Instruction {
     Cmd(Program),
     Entrypoint(Program),
     OnBuild(String),
+    /// Without a program, it removes the check of the base.
+    HealthCheck(HealthCheck, Option<Program>),
     /// It has this feature, and fails a build that needs its stage.
     Refused(String),
     /// It concerns only a container engine.
@@ -193,7 +198,21 @@ fn parse_line(line: LogicalLine, escape: char) -> Result<Line> {
             }
             _ => Instruction::OnBuild(append_documents(text, documents)),
         },
-        "EXPOSE" | "HEALTHCHECK" | "MAINTAINER" | "STOPSIGNAL" | "VOLUME" => {
+        "HEALTHCHECK" => {
+            let program = match split_keyword(text) {
+                (kind, "") if kind == "NONE" => None,
+                (kind, command) if kind == "CMD" && !command.is_empty() => {
+                    Some(parse_program(command, &[])?)
+                }
+                _ => {
+                    return Err(BuildError::invalid(
+                        "HEALTHCHECK takes NONE, or CMD with a command",
+                    ));
+                }
+            };
+            Instruction::HealthCheck(take_schedule(&mut flags)?, program)
+        }
+        "EXPOSE" | "MAINTAINER" | "STOPSIGNAL" | "VOLUME" => {
             flags.0.clear();
             Instruction::WithoutEffect
         }

@@ -7,6 +7,7 @@ use std::fmt;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tidepool_proto::api::ImageConfig;
+use tidepool_proto::api::groups::HealthCheck;
 
 use super::digest::parse_digest;
 use super::error::{ImageError, damaged};
@@ -226,6 +227,40 @@ struct RunConfig {
     shell: Option<Words>,
     on_build: Option<Vec<String>>,
     labels: Option<BTreeMap<String, String>>,
+    healthcheck: Option<RawHealthCheck>,
+}
+
+/// Its times are nanoseconds. A zero stands for the default.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RawHealthCheck {
+    test: Option<Vec<String>>,
+    interval: Option<i64>,
+    timeout: Option<i64>,
+    start_period: Option<i64>,
+    retries: Option<i64>,
+}
+
+impl RawHealthCheck {
+    fn convert(self, shell: &[String]) -> Option<HealthCheck> {
+        let test = self.test?;
+        let (kind, words) = test.split_first()?;
+        let argv = match (kind.as_str(), shell) {
+            ("CMD", _) => words.to_vec(),
+            ("CMD-SHELL", []) => [&["/bin/sh".into(), "-c".into()], words].concat(),
+            ("CMD-SHELL", shell) => [shell, words].concat(),
+            _ => return None,
+        };
+        let keep_positive = |number: Option<i64>| number.filter(|n| *n > 0).map(i64::unsigned_abs);
+        let count_millis = |nanos| keep_positive(nanos).map(|nanos| nanos.div_ceil(1_000_000));
+        Some(HealthCheck {
+            argv,
+            interval_ms: count_millis(self.interval),
+            timeout_ms: count_millis(self.timeout),
+            retries: keep_positive(self.retries).and_then(|count| count.try_into().ok()),
+            start_period_ms: count_millis(self.start_period),
+        })
+    }
 }
 
 #[derive(Deserialize)]
@@ -313,13 +348,15 @@ impl RunConfig {
             notes.push(format!("labels of over {MAX_LABEL_BYTES} bytes, left out"));
             labels.clear();
         }
+        let shell = list_words(self.shell);
         Ok(ImageConfig {
             env,
             cwd,
             user,
             entrypoint: list_words(self.entrypoint),
             cmd: list_words(self.cmd),
-            shell: list_words(self.shell),
+            health_check: self.healthcheck.and_then(|check| check.convert(&shell)),
+            shell,
             on_build: self.on_build.unwrap_or_default(),
             labels,
         })

@@ -1,0 +1,30 @@
+//! Reads the flags of `HEALTHCHECK`. Groups run the check when they start a service.
+
+use tidepool_proto::api::groups::HealthCheck;
+
+use super::flags::Flags;
+use crate::error::{BuildError, Result};
+
+/// Returns a check without its command. A zero stands for the default, as in Docker.
+pub(super) fn take_schedule(flags: &mut Flags) -> Result<HealthCheck> {
+    let mut take_millis = |name: &str| -> Result<Option<u64>> {
+        let Some(text) = flags.take(name)? else {
+            return Ok(None);
+        };
+        let faulty = |_| BuildError::invalid(format!("--{name}={text:.40} is no duration"));
+        let time = humantime::parse_duration(&text).map_err(faulty)?;
+        Ok(u64::try_from(time.as_millis()).ok().filter(|ms| *ms > 0))
+    };
+    take_millis("start-interval")?;
+    let mut check = HealthCheck {
+        interval_ms: take_millis("interval")?,
+        timeout_ms: take_millis("timeout")?,
+        start_period_ms: take_millis("start-period")?,
+        ..HealthCheck::default()
+    };
+    if let Some(text) = flags.take("retries")? {
+        let faulty = |_| BuildError::invalid(format!("--retries={text:.40} is no count"));
+        check.retries = Some(text.parse::<u32>().map_err(faulty)?).filter(|count| *count > 0);
+    }
+    Ok(check)
+}

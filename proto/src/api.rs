@@ -7,6 +7,7 @@ pub mod backup;
 mod builds;
 pub mod certificates;
 pub mod changes;
+pub mod compose;
 pub mod egress;
 pub mod egress_change;
 pub mod events;

@@ -9,6 +9,7 @@ use tidepool_proto::NodeId;
 use tidepool_proto::api::backup::*;
 use tidepool_proto::api::certificates::*;
 use tidepool_proto::api::changes::*;
+use tidepool_proto::api::compose::{ComposeReading, ReadCompose};
 use tidepool_proto::api::egress::*;
 use tidepool_proto::api::egress_change::EgressChange;
 use tidepool_proto::api::events::{EventLine, EventPage, EventRange, FollowEvents};
@@ -405,6 +406,10 @@ pub fn upload_context(key: &str) -> Call<ImageInfo> {
 
 pub fn prune_builds(request: &PruneBuilds) -> Call<PrunedBuilds> {
     post(&["builds", "prune"]).json(request).document()
+}
+
+pub fn read_compose(request: &ReadCompose) -> Call<ComposeReading> {
+    post(&["compose", "read"]).json(request).document()
 }
 
 // Commands

@@ -12,6 +12,7 @@
 //! | `kubernetes` | cordons and drains of this host's node |
 //! | `backup` | backups on request and on a schedule; the start of restored sandboxes |
 //! | `builds` | image builds and their cache |
+//! | `compose` | Compose projects as groups in the types of the API |
 //! | `cluster` | work that spans hosts: the lease, arrivals, departures, forwarding |
 //! | `operations` | create, exec, restore, fork, merge and remove; adoption after a restart |
 //! | [`host`] | knows the sandboxes, finds their hosts, starts and ends their copies |
@@ -48,6 +49,7 @@ mod backend;
 mod backup;
 mod builds;
 mod cluster;
+mod compose;
 pub mod config;
 pub mod container;
 pub mod context;

@@ -87,17 +87,10 @@ pub(crate) struct PruneArgs {
 }
 
 pub(crate) async fn build_image(args: BuildArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
-    let file = args
-        .file
-        .unwrap_or_else(|| locate_dockerfile(&args.context));
-    let dockerfile = read_text(&file).map_err(|e| describe_unreadable(&file, &e))?;
-    let ignore = read_ignore_file(&args.context, &file)?;
     let secrets = args.secret.iter().map(SecretArg::read_value);
-    let mut request = BuildImage {
+    let request = BuildImage {
         name: args.name,
-        dockerfile,
         secrets: secrets.collect::<Result<_, _>>()?,
-        context: Some(upload_context(args.context, ignore, client, ui).await?),
         args: args
             .build_arg
             .iter()
@@ -112,8 +105,7 @@ pub(crate) async fn build_image(args: BuildArgs, client: &Client, ui: Ui) -> Res
         disk_bytes: args.disk,
         ..BuildImage::default()
     };
-    request.logins = find_logins(&request, ui).await;
-    let image = follow_build(&request, client, ui).await?;
+    let image = run_build(request, args.context, args.file, client, ui).await?;
     ui.print_result(&image, || {
         format!(
             "built {}: {}, {}",
@@ -122,6 +114,24 @@ pub(crate) async fn build_image(args: BuildArgs, client: &Client, ui: Ui) -> Res
             human::size(image.bytes),
         )
     })
+}
+
+/// Sends the context, and shows the steps. Reads the Dockerfile unless the request has its text.
+pub(super) async fn run_build(
+    mut request: BuildImage,
+    context: PathBuf,
+    dockerfile: Option<PathBuf>,
+    client: &Client,
+    ui: Ui,
+) -> Result<ImageInfo, Failure> {
+    let file = dockerfile.unwrap_or_else(|| locate_dockerfile(&context));
+    if request.dockerfile.is_empty() {
+        request.dockerfile = read_text(&file).map_err(|e| describe_unreadable(&file, &e))?;
+    }
+    let ignore = read_ignore_file(&context, &file)?;
+    request.context = Some(upload_context(context, ignore, client, ui).await?);
+    request.logins = find_logins(&request, ui).await;
+    follow_build(&request, client, ui).await
 }
 
 fn locate_dockerfile(context: &Path) -> PathBuf {
@@ -144,7 +154,7 @@ fn read_text(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn describe_unreadable(path: &Path, e: &io::Error) -> Failure {
+pub(super) fn describe_unreadable(path: &Path, e: &io::Error) -> Failure {
     let kind = match e.kind() {
         io::ErrorKind::NotFound => ErrorKind::NotFound,
         _ => ErrorKind::Failed,

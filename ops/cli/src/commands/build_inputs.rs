@@ -48,6 +48,14 @@ pub(super) fn parse_secret(text: &str) -> Result<SecretArg, String> {
 }
 
 impl SecretArg {
+    pub(super) fn of_file(id: String, path: String) -> Self {
+        Self {
+            id,
+            file: Some(path),
+            variable: None,
+        }
+    }
+
     pub(super) fn read_value(&self) -> Result<(String, BuildSecret), Failure> {
         let refuse = |why: String| {
             Failure::failed(human::escape(&format!(

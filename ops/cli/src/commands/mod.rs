@@ -7,6 +7,7 @@ pub(crate) mod certificate;
 mod changes;
 pub(crate) mod checkpoint;
 pub(crate) mod command;
+mod compose;
 pub(crate) mod console;
 pub(crate) mod docker;
 pub(crate) mod egress;

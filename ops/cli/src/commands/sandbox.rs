@@ -16,6 +16,7 @@ use tidepool_startup::seconds::parse_seconds;
 
 use crate::args::{SandboxArg, parse_not_empty, parse_variable};
 use crate::client::Client;
+use crate::commands::compose::{ComposeOptions, prepare_group};
 use crate::commands::egress::EgressOptions;
 use crate::commands::events::warn_of_cut_request;
 use crate::commands::image_pull::create_with_login;
@@ -32,7 +33,7 @@ use crate::variables::collect_variables;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SandboxCommand {
-    /// Create a sandbox from an image and start it
+    /// Create a sandbox from an image or a Compose project, and start it
     #[command(after_help = help::SANDBOX_CREATE_AFTER)]
     Create(Box<CreateArgs>),
     /// List all sandboxes, including the sandboxes that are not running
@@ -99,7 +100,7 @@ pub(crate) struct CreateArgs {
     /// Name of the new sandbox
     name: String,
     /// Image to start from (the same as --image IMAGE)
-    #[arg(value_name = "IMAGE", required_unless_present = "image")]
+    #[arg(value_name = "IMAGE", required_unless_present_any = ["image", "compose"])]
     image_name: Option<String>,
     /// Image to start from. If the cluster lacks the image and its name has a tag, a digest or a /,
     /// the image is pulled
@@ -109,7 +110,8 @@ pub(crate) struct CreateArgs {
     /// environment; repeatable
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_variable)]
     env: Vec<String>,
-    /// File with a KEY=VALUE on each line, as for `docker run`; repeatable
+    /// File with a KEY=VALUE on each line, as for `docker run`; repeatable. With --compose, the
+    /// file replaces .env, as for `docker compose`
     #[arg(long, value_name = "PATH")]
     env_file: Vec<PathBuf>,
     /// Working directory of commands [default: the image's working directory]
@@ -121,6 +123,8 @@ pub(crate) struct CreateArgs {
     /// Start the entrypoint and command of the image in the background
     #[arg(long)]
     run_entrypoint: bool,
+    #[command(flatten)]
+    compose: ComposeOptions,
     #[command(flatten)]
     options: SandboxOptions,
     #[command(flatten)]
@@ -434,14 +438,20 @@ pub(crate) async fn run(command: SandboxCommand, client: &Client, ui: Ui) -> Res
 async fn create_sandbox(args: CreateArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
     args.options.check_network()?;
     let image = args.image.or(args.image_name).unwrap_or_default();
-    let request = CreateSandbox {
-        env: collect_variables(&args.env_file, args.env)?,
+    let has_project = args.compose.has_project();
+    let env_files: &[PathBuf] = if has_project { &[] } else { &args.env_file };
+    let mut request = CreateSandbox {
+        env: collect_variables(env_files, args.env)?,
         cwd: args.workdir,
         user: args.user,
         run_entrypoint: args.run_entrypoint,
         key: args.key.choose(client),
         ..args.options.into_request(args.name, image)
     };
+    if has_project {
+        let group = prepare_group(args.compose, &args.env_file, &request, client, ui).await?;
+        request.group = Some(group);
+    }
     let info = create_with_login(&request, client, ui).await?;
     warn_about_gaps(&info, ui);
     ui.print_result(&info, || {

@@ -11,6 +11,7 @@ mod authority;
 mod backups;
 mod builds;
 mod certificates;
+mod compose;
 mod creation;
 mod document;
 pub mod e2b;
@@ -91,6 +92,7 @@ pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
         .merge_from(labels::list_routes().into_openapi())
         .merge_from(lifetimes::list_routes().into_openapi())
         .merge_from(builds::list_routes().into_openapi())
+        .merge_from(compose::list_routes().into_openapi())
         .merge_from(sandboxes::list_forwarded_routes().into_openapi())
         .merge_from(forks::list_routes().into_openapi())
         .merge_from(egress::list_own_routes().into_openapi())
@@ -142,6 +144,7 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .merge(views::list_routes())
         .merge(egress::list_own_routes())
         .merge(builds::list_routes())
+        .merge(compose::list_routes())
         .merge(of_holder.route_layer(to_holder))
         .merge(of_running.route_layer(to_running));
     let routes = Router::from(of_daemon.with_state::<()>(daemon))

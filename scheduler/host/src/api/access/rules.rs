@@ -105,6 +105,7 @@ const RULES: &[Rule] = &[
     rule("GET", "/v1/builds/context", Read),
     rule("PUT", "/v1/builds/context", Store),
     rule("POST", "/v1/builds/prune", Write),
+    rule("POST", "/v1/compose/read", Write).raw(),
 
     rule("GET", "/v1/volumes", Read),
     rule("GET", "/v1/volumes/{volume}", Read),

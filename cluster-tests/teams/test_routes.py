@@ -1,12 +1,16 @@
 """Every route of both APIs, with credentials that must not open it."""
 
 import itertools
+import json
+import os
 import re
+import subprocess
 
+import httpx
 from e2b import Sandbox, Secret, Template
 from hosts import OPS
 
-from conftest import ADDRESSES, open_http
+from conftest import ADDRESSES, BINARIES, open_http
 
 METHODS = ["get", "post", "put", "delete", "patch"]
 OPEN = {"/healthz", "/readyz", "/v1/authority"}
@@ -162,3 +166,80 @@ def test_every_route_of_the_gateway(operator, found, join, gateway):
     assert owner.cli("turn list", victim.sandbox_id) == before
     assert victim.commands.run("echo alive").stdout == "alive\n"
     assert Sandbox.create("private", **key).is_running()
+
+
+def start_as(token, *arguments):
+    env = os.environ | {"TIDEPOOL_TOKEN": token, "TIDEPOOL_HOSTS": ADDRESSES[0]}
+    pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    return subprocess.Popen([BINARIES / "tidepool", *arguments], env=env, text=True, **pipes)
+
+
+def test_every_channel_of_ssh(operator, found, join):
+    owner = found()
+    victim = owner.cli("sandbox create private root")["id"]
+    revoked, reader, other = join_others(operator, found, join, owner.team)
+    before = owner.cli("turn list private")
+    callers = [(revoked, victim, "revoked"), (reader, "private", "read")]
+    callers += [(other, name, "no sandbox") for name in [f"{owner.team}~private", victim]]
+    for member, name, cause in callers:
+        channels = [
+            [name, "touch /root/note"],
+            ["-tt", name],
+            ["-oSessionType=subsystem", name, "sftp"],
+        ]
+        channels.append(["-N", "-oExitOnForwardFailure=yes", "-R9:localhost:9", name])
+        # The other callers fail at the login, before any channel.
+        for words in channels if member is reader else channels[:1]:
+            with start_as(member.token, "ssh", *words) as ssh:
+                said = ssh.stdout.read()
+            assert ssh.returncode == 255 and cause in said, (words, said)
+    assert owner.cli("turn list private") == before
+    with start_as(owner.token, "ssh", "private", "ls /root; echo in") as ssh:
+        assert ssh.stdout.read() == "in\n"
+
+
+def ask_mcp(url, token, method, params):
+    headers = {"Authorization": f"Bearer {token}", "Accept": "application/json, text/event-stream"}
+    request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
+    response = httpx.post(url, headers=headers, json=request, timeout=120)
+    found = re.search(r"^data: ({.*)", response.text, re.MULTILINE)
+    return json.loads(found[1])["result"] if found else response.status_code
+
+
+def test_every_tool_of_mcp(operator, found, join, request):
+    owner = found()
+    victim = owner.cli("sandbox create private root")["id"]
+    owner.cli("exec private -- sh -c", "echo private >/root/note")
+    owner.cli("image tag root private")
+    revoked, reader, other = join_others(operator, found, join, owner.team)
+    other.cli("sandbox create own root")
+    # No request may act with the server's own token.
+    server = start_as(owner.token, "mcp", "--listen=127.0.0.1:0")
+    request.addfinalizer(lambda: (server.kill(), server.communicate()))
+    url = server.stdout.readline().strip()
+    values = {"name": "x", "image": "root", "command": "true", "path": "/root/note", "content": ""}
+    values |= {"old_text": "private", "new_text": "", "from": "@1", "checkpoint": "@1"}
+    before, tools = owner.cli("turn list private"), ask_mcp(url, owner.token, "tools/list", {})
+
+    def call(token, tool, **chosen):
+        needed = tool["inputSchema"].get("required", [])
+        arguments = {key: (values | chosen)[key] for key in needed}
+        return ask_mcp(url, token, "tools/call", {"name": tool["name"], "arguments": arguments})
+
+    for tool in tools["tools"]:
+        name, own = tool["name"], {"sandbox": "private"}
+        own |= {"path": "/root"} if name == "list_files" else {}
+        assert [call(token, tool, **own) for token in ["none", revoked.token]] == [401, 401], name
+        is_refused = call(reader.token, tool, **own)["isError"]
+        assert is_refused != tool["annotations"]["readOnlyHint"], name
+        for foreign in [f"{owner.team}~private", victim]:
+            choices = [{"sandbox": foreign, "image": foreign}]
+            choices += [{"sandbox": "own", "from": foreign}] if name == "merge" else []
+            for chosen in choices:
+                result = call(other.token, tool, **chosen)
+                if name in ["list_images", "list_sandboxes"]:
+                    assert "private" not in str(result), result
+                else:
+                    assert result["isError"], (name, chosen, result)
+    assert len(tools["tools"]) >= 15
+    assert owner.cli("turn list private") == before

@@ -9,6 +9,7 @@ import subprocess
 
 import pytest
 from cluster import IMAGE, SOCKETS
+
 from members import Member, Terminal
 
 numbers = itertools.count()

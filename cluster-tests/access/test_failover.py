@@ -6,6 +6,7 @@ import shlex
 import socket
 
 from cluster import inject_fault, long
+
 from members import wait_until
 
 # It counts its starts, and ends once a file exists.

@@ -9,6 +9,7 @@ import pytest
 from cluster import IMAGE
 from mcp import Client
 from mcp.client.streamable_http import streamable_http_client
+
 from members import ToolError, open_tools, wait_until
 
 

@@ -25,6 +25,7 @@ from .errors import (
 from .files import AsyncFiles
 from .monitoring import Condition, Event, EventPage, Health, MissedEventsError
 from .patches import Patch
+from .projects import Project
 from .records import (
     ExecResult,
     Exit,
@@ -70,6 +71,7 @@ __all__ = [
     "NotFoundError",
     "Output",
     "Patch",
+    "Project",
     "Sandbox",
     "SandboxInfo",
     "SecretInfo",

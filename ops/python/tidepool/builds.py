@@ -2,11 +2,12 @@
 
 import asyncio
 import tempfile
+from base64 import b64encode
 from collections.abc import Callable
 from pathlib import Path
 
 from .api import Api, Retry, describe_cut_answer, make_key, read_lines, read_result
-from .build_context import pack_context, read_text
+from .build_context import locate_dockerfile, pack_context, read_text
 from .errors import BuildError, parse_error
 from .files import read_chunks
 from .records import ImageInfo, Json, parse_record
@@ -18,7 +19,7 @@ async def build_image(
     api: Api, request: Json, context: Path, dockerfile: Path, on_log: Callable[[str], object] | None
 ) -> ImageInfo:
     """Builds an image. If its host dies, another one goes on from the cached steps."""
-    request = request | {"dockerfile": read_text(dockerfile)}
+    request = request | {"dockerfile": request.get("dockerfile") or read_text(dockerfile)}
     with tempfile.TemporaryFile() as archive:
         await asyncio.to_thread(pack_context, context, dockerfile, archive)
         retry = Retry(api, "")
@@ -31,6 +32,19 @@ async def build_image(
                 async with upload as response:
                     await read_result(response)
                 return await follow_build(api, request | {"context": key}, retry, on_log)
+
+
+async def build_for_service(
+    api: Api, build: Json, on_log: Callable[[str], object] | None
+) -> ImageInfo:
+    """Carries out a `ComposeBuild` of the API."""
+    secrets = build["request"].get("secrets", {})
+    for id, path in build["secret_files"].items():
+        secrets = secrets | {id: b64encode(Path(path).read_bytes()).decode()}
+    context = Path(build["context"])
+    dockerfile = Path(build["dockerfile"] or locate_dockerfile(context))
+    request = build["request"] | {"secrets": secrets}
+    return await build_image(api, request, context, dockerfile, on_log)
 
 
 async def follow_build(

@@ -4,6 +4,7 @@ Async programs create an `AsyncClient`. `sync.py` wraps it for blocking ones.
 """
 
 import asyncio
+import dataclasses
 import logging
 from base64 import b64encode
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
@@ -13,12 +14,14 @@ from urllib.parse import quote
 
 from .api import Api, make_key
 from .build_context import locate_dockerfile
-from .builds import build_image
+from .builds import build_for_service, build_image
 from .commands import format_env
 from .egress import EgressPolicy, SecretInfo
 from .endpoints import find_endpoints
 from .errors import InvalidError, NotFoundError
 from .monitoring import Event, EventPage, Health, build_query, follow_log, parse_health, parse_page
+from .project_copies import build_group
+from .projects import Paths, Project, find_compose_files, list_paths, read_project
 from .records import ImageInfo, Json, OnExpiry, SandboxInfo, parse_record, parse_sandbox
 from .renewals import Renewer
 from .sandbox import AsyncSandbox, make_name
@@ -28,7 +31,7 @@ UPLOAD_PIECE_BYTES = 1 << 20
 MAX_TTL_S = (1 << 32) - 1
 # At the plain route, an older host would create the sandbox without these.
 STRICT_FIELDS = {"needs", "egress", "sleep_after_s", "isolation", "host"}
-STRICT_FIELDS |= {"ttl_s", "on_expiry", "labels"}
+STRICT_FIELDS |= {"ttl_s", "on_expiry", "labels", "group"}
 
 
 class FileContent:
@@ -82,7 +85,7 @@ class AsyncClient:
 
     async def create(
         self,
-        image: str,
+        image: str | Project,
         *,
         name: str = "",
         cwd: str | None = None,
@@ -110,6 +113,9 @@ class AsyncClient:
 
         An unknown image is pulled if its name has a tag, a digest or a slash. `run_entrypoint`
         starts the image's entrypoint and command in the background.
+
+        A project from `read_compose` makes a group, and the call returns once its services are
+        ready. `cwd`, `env` and `user` then apply to the default service.
 
         Makes `cwd` if the image lacks it. `network` allows connections to public addresses.
         Changes of paths that match `ignore`, in gitignore syntax, alone need no checkpoint.
@@ -142,6 +148,9 @@ class AsyncClient:
             "ignore": list(ignore),
             "key": make_key(),
         }
+        if isinstance(image, Project):
+            project = await self.provide_images(image)
+            request |= {"image": "", "group": await asyncio.to_thread(build_group, project)}
         if cpus is not None:
             request["cpu_millis"] = round(cpus * 1000)
         if durability != "committed":
@@ -191,6 +200,57 @@ class AsyncClient:
     async def _knows_lifetimes(self) -> bool:
         async with self._api.open("GET", "openapi.json") as response:
             return b"/v1/sandboxes/{sandbox}/renew" in await response.aread()
+
+    async def read_compose(
+        self,
+        files: Paths,
+        *,
+        profiles: Sequence[str] = (),
+        env_files: Paths | None = None,
+        variables: Mapping[str, str] | None = None,
+        directory: str | Path | None = None,
+        texts: Mapping[Path, str] | None = None,
+    ) -> Project:
+        """Reads a Compose project as Docker Compose does, for `create`. Logs its warnings.
+
+        Later `files` override earlier ones, and a directory stands for its Compose files.
+        `env_files` replace `.env`, and `variables` replace the environment of this process.
+        Relative paths begin in `directory`, by default that of the first file. `texts` stand in
+        for the files at their paths. A faulty or unsupported project raises `InvalidError`.
+        """
+        request = {
+            "files": [str(file) for path in list_paths(files) for file in find_compose_files(path)],
+            "directory": None if directory is None else str(Path(directory).absolute()),
+            "env_files": None if env_files is None else list(map(str, list_paths(env_files))),
+            "profiles": list(profiles),
+        }
+        project = await read_project(self._api, request, variables, texts or {})
+        for warning in project.warnings:
+            logging.getLogger("tidepool").warning("%s", warning)
+        return project
+
+    async def provide_images(
+        self, project: Project, *, on_log: Callable[[str], object] | None = None
+    ) -> Project:
+        """Builds or pulls the images of a project. `on_log` gets the steps and their output.
+
+        `create` does this too, unless it gets the result. So call it once for many sandboxes.
+        """
+        provided = dict(project.provided)
+        for image in project.images:
+            if provided.keys() >= set(image["services"]):
+                continue
+            if on_log:
+                on_log(f"providing the image of {', '.join(image['services'])}\n")
+            if image["build"]:
+                info = await build_for_service(self._api, image["build"], on_log)
+            elif image["pull"] == "never":
+                info = await self.get_image(image["name"])
+            else:
+                options = {"platform": image["platform"], "if_missing": image["pull"] == "missing"}
+                info = await self.pull_image(image["name"], **options)
+            provided = dict.fromkeys(image["services"], info.name) | provided
+        return dataclasses.replace(project, provided=provided)
 
     async def build_image(
         self,

@@ -36,6 +36,8 @@ class ImageInfo:
     cmd: list[str] | None = field(default=None, hash=False)
     notes: list[str] | None = field(default=None, hash=False)
     """Warnings about parts of its source that were left out or changed."""
+    health_check: Json | None = field(default=None, hash=False)
+    """Its `HEALTHCHECK`, as the API has it."""
 
 
 OnExpiry = Literal["sleep", "remove"]

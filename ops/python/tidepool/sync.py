@@ -148,6 +148,8 @@ class Client(Wrapper[AsyncClient]):
 
     close = block(AsyncClient.close)
     create = derive(AsyncClient.create, wait_for_sandbox)
+    read_compose = block(AsyncClient.read_compose)
+    provide_images = block(AsyncClient.provide_images)
     build_image = block(AsyncClient.build_image)
     get = derive(AsyncClient.get, wait_for_sandbox)
     list_sandboxes = block(AsyncClient.list_sandboxes)

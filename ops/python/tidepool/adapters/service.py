@@ -1,13 +1,15 @@
-"""Starts a service of a Compose document as a sandbox. The adapter of inspect_ai calls it."""
+"""Provides the images of Compose projects, and starts a plain service as a sandbox."""
 
 import asyncio
 import logging
 import time
+from collections.abc import Mapping
+from dataclasses import replace
 from weakref import WeakValueDictionary
 
-from .. import AsyncClient, AsyncSandbox, ImageInfo
+from .. import AsyncClient, AsyncSandbox, ImageInfo, Project
 from . import TTL_S
-from .compose import Healthcheck, Service
+from .compose import Healthcheck, Service, convert_healthcheck
 
 # Their only purpose is to keep a container alive, which a sandbox does not need.
 IDLE_COMMANDS = [["tail", "-f", "/dev/null"], ["sleep", "infinity"]]
@@ -21,6 +23,7 @@ class ServiceImages:
 
     def __init__(self) -> None:
         self._images: dict[str, ImageInfo] = {}
+        self._provided: dict[str, Mapping[str, str]] = {}
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def provide_image(self, client: AsyncClient, service: Service) -> ImageInfo:
@@ -29,6 +32,14 @@ class ServiceImages:
             if key not in self._images:
                 self._images[key] = await fetch_image(client, service)
             return self._images[key]
+
+    async def provide_images(self, client: AsyncClient, project: Project) -> Project:
+        key = repr(project.images)
+        async with self._locks.setdefault(key, asyncio.Lock()):
+            if key not in self._provided:
+                result = await client.provide_images(project, on_log=logger.debug)
+                self._provided[key] = result.provided
+            return replace(project, provided=self._provided[key])
 
 
 async def fetch_image(client: AsyncClient, service: Service) -> ImageInfo:
@@ -47,6 +58,13 @@ def choose_argv(service: Service, image: ImageInfo) -> list[str]:
     return (image.entrypoint or []) + (command or [])
 
 
+def choose_healthcheck(service: Service, image: ImageInfo) -> Healthcheck | None:
+    if service.image_check is None or not image.health_check:
+        return service.healthcheck
+    changes = {key: value for key, value in service.image_check.items() if value}
+    return convert_healthcheck(image.health_check | changes)
+
+
 async def start_service(
     client: AsyncClient, service: Service, image: ImageInfo, name: str
 ) -> AsyncSandbox:
@@ -58,8 +76,8 @@ async def start_service(
             await files.write("/etc/hosts", await files.read("/etc/hosts") + added)
         if (argv := choose_argv(service, image)) and argv not in IDLE_COMMANDS:
             await sandbox.start(argv, stdin=service.has_stdin)
-        if service.healthcheck:
-            await wait_until_healthy(sandbox, service.healthcheck)
+        if check := choose_healthcheck(service, image):
+            await wait_until_healthy(sandbox, check)
     except BaseException:
         await sandbox.remove()
         raise

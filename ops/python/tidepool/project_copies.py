@@ -1,0 +1,77 @@
+"""Packs the files and directories that the services of a project bind. `client.py` calls it.
+
+The rules are those of `ops/cli/src/commands/compose/copies.rs`.
+"""
+
+import io
+import logging
+import tarfile
+from base64 import b64encode
+from pathlib import Path
+
+from .errors import InvalidError
+from .projects import Project
+from .records import Json
+
+ENTRY = "content"
+MAX_BYTES = 64 << 20
+# The highest user or group id in a sandbox. Root gets the files of higher ids.
+MAX_ID = 65535
+
+log = logging.getLogger("tidepool")
+
+
+def build_group(project: Project) -> Json:
+    """Returns the group of a creation, with the provided images and with the copies."""
+    archives, limit = {}, MAX_BYTES
+    for copy in project.copies:
+        packed = pack_copy(Path(copy["path"]), copy["mounted"], limit)
+        archives[copy["volume"]] = {"archive": b64encode(packed).decode()}
+        limit -= len(packed)
+    services, volumes = project.group["services"], project.group.get("volumes", [])
+    return project.group | {
+        "services": [one | {"image": project.provided[one["name"]]} for one in services],
+        "volumes": [one | archives.get(one["name"], {}) for one in volumes],
+    }
+
+
+def list_missing(top: Path, mounted: dict[str, bool]) -> list[Path]:
+    """Checks the mounted paths, and returns the directories to make, relative to `top`."""
+    missing: set[Path] = set()
+    for text, must_exist in mounted.items():
+        path = Path(text)
+        below = path.relative_to(top)
+        if not path.exists():
+            if must_exist:
+                raise InvalidError(f"{path} does not exist")
+            missing.update(part for part in [below, *below.parents] if not (top / part).exists())
+        elif path.resolve() != top.resolve() / below:
+            raise InvalidError(f"{path} is bound too, and leads through a link; bind its target")
+        elif not (path.is_file() or path.is_dir()):
+            raise InvalidError(f"{path} is a socket, a pipe or a device, which no sandbox reaches")
+    return sorted(missing)
+
+
+def pack_copy(top: Path, mounted: dict[str, bool], limit: int) -> bytes:
+    missing, archive = list_missing(top, mounted), io.BytesIO()
+
+    def check_member(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+        if archive.tell() + member.size > limit:
+            raise InvalidError(
+                f"cannot copy {top}: the binds of a project have at most {MAX_BYTES >> 20} MiB; "
+                "put large files into an image"
+            )
+        if member.isdev():
+            log.warning("%r of %s is a pipe or a device, and is not copied", member.name, top)
+            return None
+        member.uid, member.gid = (0 if id > MAX_ID else id for id in [member.uid, member.gid])
+        return member
+
+    with tarfile.open(fileobj=archive, mode="w", format=tarfile.GNU_FORMAT) as tar:
+        if top.exists():
+            tar.add(top.resolve(), ENTRY, filter=check_member)
+        for below in missing:
+            directory = tarfile.TarInfo(str(ENTRY / below))
+            directory.type, directory.mode = tarfile.DIRTYPE, 0o755
+            tar.addfile(directory)
+    return archive.getvalue()

@@ -2,7 +2,6 @@
 //! key. `envd/` runs processes and watchers with it.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -11,14 +10,11 @@ use tidepool_proto::api::{ExecEvent, ExecRequest, JobInfo, OutputStream, SendInp
 use tidepool_proto::exec_output::{OutputReader, ReadEvent};
 use tidepool_proto::turn::ExitStatus;
 
-use crate::error::{Code, Result, allow};
+use crate::error::{Code, Result};
 use crate::sandbox::Sandbox;
 
 /// The most bytes of input in one request to the host.
 const INPUT_PIECE: usize = 1 << 20;
-/// The longest wait for a killed process to end.
-const DEATH_TIME: Duration = Duration::from_secs(5);
-const DEATH_POLL: Duration = Duration::from_millis(10);
 
 pub(crate) enum CommandEvent {
     /// The process id; 0 if the command could not start or its result is replayed.
@@ -172,30 +168,4 @@ pub(crate) async fn send_input(
         ..last
     };
     send(piece).await
-}
-
-/// Signals a command, then takes a checkpoint so that no restore undoes the signal.
-pub(crate) async fn send_signal(sandbox: &Sandbox, job: &JobInfo, signal: u8) -> Result<()> {
-    loop {
-        let epoch = sandbox.read_info().await?.epoch;
-        let call = calls::signal_exec(&sandbox.id, &job.request.key, signal);
-        allow(Code::NotFound, sandbox.ask(call).await)?;
-        if i32::from(signal) == libc::SIGKILL {
-            wait_for_death(sandbox, job).await?;
-        }
-        sandbox.take_checkpoint().await?;
-        // A new epoch means a restore, which may have lost the signal.
-        if sandbox.read_info().await?.epoch == epoch {
-            return Ok(());
-        }
-    }
-}
-
-/// Gives a killed process a moment to end. Its turn may end much later, if nobody reads its output.
-async fn wait_for_death(sandbox: &Sandbox, job: &JobInfo) -> Result<()> {
-    let until = Instant::now() + DEATH_TIME;
-    while sandbox.list_jobs().await?.iter().any(|j| j.pid == job.pid) && Instant::now() < until {
-        tokio::time::sleep(DEATH_POLL).await;
-    }
-    Ok(())
 }

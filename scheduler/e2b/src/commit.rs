@@ -11,7 +11,7 @@ use tidepool_proto::teams::qualify;
 use tokio::sync::Mutex;
 
 use crate::command::Command;
-use crate::error::Result;
+use crate::error::{Code, Result};
 use crate::host::generate_id;
 use crate::sandbox::Sandbox;
 
@@ -55,6 +55,14 @@ impl CommitGroup {
         let now = self.sandbox.read_info().await?.epoch;
         *last_turn = Some((began, now));
         Ok(now == epoch)
+    }
+}
+
+/// Takes a checkpoint. A sandbox that cannot be dumped still serves requests, and saves its files.
+pub(crate) async fn commit_state(sandbox: &Sandbox) -> Result<()> {
+    match sandbox.take_checkpoint().await {
+        Err(e) if e.code == Code::Failed => commit_by_command(sandbox, "/").await,
+        taken => taken,
     }
 }
 

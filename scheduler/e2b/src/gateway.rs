@@ -170,6 +170,14 @@ impl Gateway {
         self.derive_secret("tidepool v1 e2b traffic token", id)
     }
 
+    /// Derives the traffic token of a team's sandbox with public ports. It opens only the contexts
+    /// of the sandbox's interpreter, and ends with the member's token.
+    pub(crate) fn derive_contexts_token(&self, token_id: &str, id: &str) -> String {
+        let text = format!("{token_id}.{id}");
+        let secret = self.derive_secret("tidepool v1 e2b contexts token", &text);
+        format!("{token_id}.{secret}")
+    }
+
     /// Derives the id of a new sandbox from a client's idempotency key. Ids must not be guessed:
     /// they lead to a sandbox's ports.
     pub(crate) fn derive_id(&self, key: &str) -> String {

@@ -15,7 +15,7 @@ use tidepool_host_client::{Connection, calls};
 use tidepool_proto::Epoch;
 
 use crate::admission::{Holder, find_team_of, remove_api_key};
-use crate::commit::{CommitGroup, commit_by_command};
+use crate::commit::{CommitGroup, commit_state};
 use crate::durable_ports::DurablePorts;
 use crate::error::{Code, Error, Result, allow};
 use crate::gateway::{Gateway, find_header, is_same_secret};
@@ -53,10 +53,9 @@ pub(crate) async fn route_to_port(
     };
     let gateway = match find_team_of(id) {
         // A read-only token, or one that is revoked by now, has seen the sandbox's id too.
-        Some(_) if port == INTERPRETER_PORT => {
-            Holder::prove(&gateway, id, request.headers())?
-                .admit(&gateway, true)
-                .await?
+        Some(team) if port == INTERPRETER_PORT => {
+            let path = request.uri().path();
+            admit_to_interpreter(&gateway, (team, id), path, request.headers()).await?
         }
         Some(team) => gateway.act_for(team, None),
         None => gateway,
@@ -70,7 +69,7 @@ pub(crate) async fn route_to_port(
         .wake_if(|record| check_token(&sandbox, record, token.as_deref()))
         .await?;
     let headers = request.headers_mut();
-    if record.network.is_private() {
+    if record.network.is_private() || gateway.team().is_some() {
         headers.remove(TRAFFIC_TOKEN);
     }
     if let Some(masked) = record.network.mask_host(port)
@@ -85,7 +84,7 @@ pub(crate) async fn route_to_port(
             "the sandbox runs, but its port is not open: {port}"
         ))
     };
-    let server = Connection::over(opened.ok_or_else(closed)?).await?;
+    let server = Connection::over_port(opened.ok_or_else(closed)?).await?;
 
     remove_api_key(&gateway, request.headers_mut());
     // Older releases took any metadata.
@@ -97,6 +96,44 @@ pub(crate) async fn route_to_port(
     let epoch = sandbox.read_info().await?.epoch;
     let response = server.relay(request).await?.map(Body::new);
     hold_end(response, sandbox, epoch).await
+}
+
+/// Admits a member of a team to the interpreter of its sandbox. The JavaScript SDK shows no access
+/// token in its calls for contexts, but it does show the traffic token.
+async fn admit_to_interpreter(
+    gateway: &Arc<Gateway>,
+    (team, sandbox): (&str, &str),
+    path: &str,
+    headers: &HeaderMap,
+) -> Result<Arc<Gateway>> {
+    let refusal = match Holder::prove(gateway, sandbox, headers) {
+        Ok(holder) => return holder.admit(gateway, true).await,
+        Err(refusal) => refusal,
+    };
+    let Some(sent) = find_header(headers, TRAFFIC_TOKEN).filter(|_| is_about_contexts(path)) else {
+        return Err(refusal);
+    };
+    let of_team = gateway.act_for(team, None);
+    match sent.split_once('.') {
+        Some((token_id, _))
+            if is_same_secret(sent, &of_team.derive_contexts_token(token_id, sandbox)) =>
+        {
+            Holder { sandbox, token_id }.admit(gateway, true).await
+        }
+        // The traffic token of a sandbox with private ports is the same for all members.
+        None if is_same_secret(sent, &of_team.derive_traffic_token(sandbox)) => Ok(of_team),
+        _ => Err(refusal),
+    }
+}
+
+/// Returns whether a path lists, creates, removes or restarts contexts. None of these runs code.
+fn is_about_contexts(path: &str) -> bool {
+    let is_id = |id: &str| (id.bytes()).all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b));
+    match Vec::from_iter(path.split('/'))[..] {
+        ["", "contexts"] => true,
+        ["", "contexts", id] | ["", "contexts", id, "restart"] => is_id(id),
+        _ => false,
+    }
 }
 
 fn check_token(sandbox: &Sandbox, record: &Record, token: Option<&str>) -> Result<()> {
@@ -148,15 +185,8 @@ async fn hold_end(mut response: Response, sandbox: Sandbox, epoch: Epoch) -> Res
 }
 
 async fn commit_response(sandbox: &Sandbox, epoch: Epoch) -> Result<()> {
-    let checkpoint = async {
-        match sandbox.take_checkpoint().await {
-            // A sandbox that cannot be dumped still serves requests, and keeps their files.
-            Err(e) if e.code == Code::Failed => commit_by_command(sandbox, "/").await,
-            taken => taken,
-        }
-    };
     let group = CommitGroup::join(sandbox, "ports");
-    if group.commit(epoch, checkpoint).await? {
+    if group.commit(epoch, commit_state(sandbox)).await? {
         return Ok(());
     }
     Err(Code::Unavailable.because("the sandbox was restored, and may lack this request's effects"))

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::{Body, Incoming};
-use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper::header::{HOST, HeaderMap, HeaderValue};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper::{Request, Response, StatusCode};
@@ -41,7 +41,22 @@ impl Connection {
     pub async fn over(
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     ) -> Result<Self> {
-        let shaken = handshake(TokioIo::new(stream)).await;
+        Self::begin(stream, Builder::new()).await
+    }
+
+    /// Begins to speak HTTP to a server in a sandbox. Some servers know the names of headers only
+    /// in their usual case, such as `Content-Type`.
+    pub async fn over_port(tunnel: Tunnel) -> Result<Self> {
+        let mut builder = Builder::new();
+        builder.title_case_headers(true);
+        Self::begin(tunnel, builder).await
+    }
+
+    async fn begin(
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        builder: Builder,
+    ) -> Result<Self> {
+        let shaken = builder.handshake(TokioIo::new(stream)).await;
         let (sender, connection) = shaken.map_err(|e| describe_break(&e))?;
         Ok(Self {
             sender,

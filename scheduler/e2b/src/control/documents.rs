@@ -113,6 +113,10 @@ pub(super) fn describe_sandbox(sandbox: &Sandbox, record: &Record, limits: Sandb
     document["envdAccessToken"] = sandbox.gateway.derive_access_token(&sandbox.id).into();
     if record.network.is_private() {
         document["trafficAccessToken"] = sandbox.gateway.derive_traffic_token(&sandbox.id).into();
+    } else if sandbox.gateway.team().is_some() {
+        let (gateway, token_id) = (&sandbox.gateway, sandbox.gateway.token_id());
+        document["trafficAccessToken"] =
+            gateway.derive_contexts_token(token_id, &sandbox.id).into();
     }
     document
 }

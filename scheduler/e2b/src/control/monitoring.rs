@@ -102,12 +102,14 @@ pub(super) async fn read_logs(
 }
 
 fn describe_turn(turn: &TurnInfo) -> Value {
-    let line = format!("turn {}: {}", turn.turn, turn.command);
+    let message = format!("turn {}: {}", turn.turn, turn.command);
+    // E2B's command line parses each line as JSON.
+    let line = json!({"level": "info", "logger": "tidepool", "message": message});
     json!({
         "timestamp": format_time(turn.ended_ms),
         "level": "info",
-        "line": line,
-        "message": line,
+        "line": line.to_string(),
+        "message": message,
         "fields": {"verdict": turn.verdict, "checkpoint": turn.checkpoint},
     })
 }

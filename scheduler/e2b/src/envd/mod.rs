@@ -7,6 +7,7 @@ mod downloads;
 mod entries;
 mod messages;
 mod processes;
+mod signals;
 mod terminals;
 mod uploads;
 mod watchers;

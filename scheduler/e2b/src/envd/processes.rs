@@ -11,10 +11,12 @@ use tidepool_proto::api::{
 };
 use tidepool_proto::turn::ExitStatus;
 
-use crate::command::{Command, CommandEvent, send_input, send_signal};
+use crate::command::{Command, CommandEvent, send_input};
+use crate::commit::commit_state;
 use crate::envd::caller::Caller;
 use crate::envd::connect::{Requests, Responses};
 use crate::envd::messages::process::{self, event::Kind, *};
+use crate::envd::signals::send_signal;
 use crate::envd::terminals::TypedLine;
 use crate::error::{Code, Error, Result, allow};
 use crate::host::generate_id;
@@ -209,7 +211,7 @@ pub(super) async fn resize_terminal(caller: Caller, request: UpdateRequest) -> R
     if let Some(size) = request.pty.map(convert_size).transpose()? {
         let call = calls::resize_terminal(&caller.sandbox.id, &job.request.key, &size);
         caller.sandbox.ask(call).await?;
-        caller.sandbox.take_checkpoint().await?;
+        commit_state(&caller.sandbox).await?;
     }
     Ok(Empty {})
 }
@@ -261,7 +263,7 @@ pub(super) async fn stream_input(
     .is_none()
     {
         // The process has ended, so the write above took no checkpoint.
-        caller.sandbox.take_checkpoint().await?;
+        commit_state(&caller.sandbox).await?;
     }
     if caller.sandbox.read_info().await?.epoch != epoch {
         return Err(Code::Failed.because("the sandbox was restored, and may lack some input"));

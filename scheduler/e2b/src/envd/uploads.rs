@@ -43,7 +43,11 @@ type Content = BoxStream<'static, io::Result<Bytes>>;
 /// The files of a request that are still to be read.
 enum Source {
     Raw(Option<Content>),
-    Form(Multipart<'static>),
+    Form {
+        form: Multipart<'static>,
+        /// Python's httpx doubles them in file names. Browsers, Node.js and curl do not.
+        escapes_backslashes: bool,
+    },
 }
 
 struct NewFile {
@@ -128,9 +132,11 @@ fn open_source(headers: &HeaderMap, body: Body) -> Result<Source> {
     };
     let limit = multer::SizeLimit::new().whole_stream(MAX_FORM_BYTES);
     let limit = multer::Constraints::new().size_limit(limit);
-    Ok(Source::Form(Multipart::with_constraints(
-        content, boundary, limit,
-    )))
+    Ok(Source::Form {
+        // Only the boundary tells the clients apart: all of those others begin theirs with dashes.
+        escapes_backslashes: !boundary.starts_with('-'),
+        form: Multipart::with_constraints(content, boundary, limit),
+    })
 }
 
 impl Source {
@@ -141,12 +147,17 @@ impl Source {
                 Some(content) => (path.to_owned(), content),
                 None => return Ok(None),
             },
-            Self::Form(form) => loop {
+            Self::Form {
+                form,
+                escapes_backslashes,
+            } => loop {
                 let Some(field) = form.next_field().await.map_err(Error::invalid)? else {
                     return Ok(None);
                 };
                 let path = match (field.name(), path) {
-                    (Some("file"), "") => unescape_name(field.file_name().unwrap_or_default()),
+                    (Some("file"), "") => {
+                        unescape_name(field.file_name().unwrap_or_default(), *escapes_backslashes)
+                    }
                     (Some("file"), path) => path.to_owned(),
                     _ => continue,
                 };
@@ -167,9 +178,14 @@ impl Source {
     }
 }
 
-/// Undoes the escapes of a file name in a form.
-fn unescape_name(name: &str) -> String {
-    name.replace(r"\\", r"\").replace("%22", "\"")
+/// Undoes the escapes of a file name in a form. No client escapes a `%` itself.
+fn unescape_name(name: &str, escapes_backslashes: bool) -> String {
+    let name = (name.replace("%22", "\"").replace("%0A", "\n")).replace("%0D", "\r");
+    if escapes_backslashes {
+        name.replace(r"\\", r"\")
+    } else {
+        name
+    }
 }
 
 impl Upload {

@@ -10,11 +10,13 @@ use tidepool_host_client::calls;
 use tidepool_proto::api::files::{FILE_TOOL, FileEvent, FileEventKind, FileInfo, FileQuery};
 use tidepool_proto::api::{ExecRequest, JobInfo, OutputStream, SendInput};
 
-use crate::command::{Command, CommandEvent, send_input, send_signal};
+use crate::command::{Command, CommandEvent, send_input};
+use crate::commit::commit_state;
 use crate::envd::caller::Caller;
 use crate::envd::connect::Responses;
 use crate::envd::entries::{convert_info, require_dir};
 use crate::envd::messages::filesystem::{watch_response::Kind, *};
+use crate::envd::signals::send_signal;
 use crate::error::{Code, Error, Result};
 use crate::host::generate_id;
 
@@ -99,7 +101,7 @@ pub(super) async fn take_events(caller: Caller, watcher: Watcher) -> Result<Even
     let events = fetch_events(&caller, &watcher).await?;
     if !events.is_empty() {
         // Otherwise a restored watcher would report them again.
-        caller.sandbox.take_checkpoint().await?;
+        commit_state(&caller.sandbox).await?;
     }
     Ok(EventList { events })
 }
@@ -157,6 +159,7 @@ async fn start_watcher(
             .map(String::from)
             .collect(),
         user: Some("0".into()),
+        cwd: Some("/".into()),
         stdin: true,
         background: true,
         timeout_ms,

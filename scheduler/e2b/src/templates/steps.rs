@@ -7,6 +7,7 @@ use super::record::Failure;
 
 const ADD_ACCOUNT: &str = include_str!("add_account.sh");
 const INSTALL_TOOLS: &str = include_str!("install_tools.sh");
+const KEEP_PATH: &str = include_str!("keep_path.sh");
 const OPEN_DIRECTORIES: &str = include_str!("open_directories.sh");
 /// Runs its argument in a login shell, as E2B does. `/etc/profile` may reset the image's `PATH`.
 const LOGIN_SHELL: &str = r#"exec /bin/bash -l -c 'PATH="$1:$PATH"; shift; '"$0" bash "$PATH""#;
@@ -146,7 +147,11 @@ impl Plan {
                     let (name, value) = (pair[0].clone(), pair.get(1)?.clone());
                     Some(BuildStep::Env { name, value })
                 };
-                step.args.chunks(2).map(convert).collect::<Option<_>>()?
+                let keep = names
+                    .contains(&"PATH")
+                    .then(|| build_root_step(KEEP_PATH, ""));
+                let steps = step.args.chunks(2).map(convert);
+                steps.chain(keep.map(Some)).collect::<Option<_>>()?
             }
             "WORKDIR" => vec![BuildStep::Workdir { path: find_arg(0)? }],
             "USER" => {

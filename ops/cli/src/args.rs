@@ -12,6 +12,14 @@ pub(crate) struct SandboxArg {
     pub(crate) name: String,
 }
 
+/// Parses a number of CPUs into thousandths.
+pub(crate) fn parse_cpus(text: &str) -> Result<u32, String> {
+    match text.parse::<f64>() {
+        Ok(cpus) if (0.1..=4096.0).contains(&cpus) => Ok((cpus * 1000.0).round() as u32),
+        _ => Err("choose a number from 0.1 to 4096".into()),
+    }
+}
+
 pub(crate) fn parse_not_empty(text: &str) -> Result<String, String> {
     if text.is_empty() {
         return Err("the value is empty".to_owned());

@@ -17,6 +17,7 @@ use crate::commands::files::{CopyArgs, ListArgs};
 use crate::commands::gc::GcCommand;
 use crate::commands::host::HostCommand;
 use crate::commands::image::ImageCommand;
+use crate::commands::logs::{self, LogsArgs};
 use crate::commands::mcp::{self, McpArgs};
 use crate::commands::node::NodeArgs;
 use crate::commands::port::PortArgs;
@@ -112,7 +113,7 @@ pub(crate) enum Command {
     /// Pull, import and name images, the file systems that sandboxes start from
     #[command(subcommand, arg_required_else_help = true)]
     Image(ImageCommand),
-    /// Create, list, show, pause, stop, move and remove sandboxes, or let them sleep
+    /// Create, list, show, pause, stop, resize, move and remove sandboxes, or let them sleep
     #[command(subcommand, arg_required_else_help = true)]
     Sandbox(SandboxCommand),
     /// Create, list and remove volumes, the directories that outlive sandboxes
@@ -130,6 +131,9 @@ pub(crate) enum Command {
     /// List files of a sandbox
     #[command(after_help = help::LS_AFTER)]
     Ls(ListArgs),
+    /// Show the output of a sandbox's commands and background servers
+    #[command(after_help = logs::AFTER_HELP)]
+    Logs(LogsArgs),
     /// Forward a local port to a server in a sandbox
     #[command(after_help = help::PORT_AFTER)]
     Port(PortArgs),

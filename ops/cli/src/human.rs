@@ -3,6 +3,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use tidepool_proto::api::SandboxInfo;
 pub(crate) use tidepool_proto::size::parse_size;
 use tidepool_proto::turn::{Evidence, ExitStatus, Verdict};
 
@@ -72,6 +73,19 @@ pub(crate) fn escape(text: &str) -> String {
         }
     }
     out
+}
+
+/// Names the command that doubles a sandbox's memory. A microVM or a group has no such command.
+pub(crate) fn advise_more_memory(sandbox: &SandboxInfo) -> String {
+    let is_resizable = sandbox.isolation.is_container() && sandbox.services.is_empty();
+    match sandbox.limits.memory_bytes.filter(|_| is_resizable) {
+        Some(bytes) => format!(
+            "for more memory, run `tidepool sandbox resize {} --memory {}M`",
+            escape(&sandbox.name),
+            bytes.div_ceil(1 << 19)
+        ),
+        None => "see --memory of `tidepool sandbox create`".into(),
+    }
 }
 
 /// Names a variant of an enum of the API.

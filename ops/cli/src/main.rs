@@ -96,6 +96,7 @@ async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
         Command::Console(_) | Command::Mcp(_) => Ok(0),
         // A signal is the usual end of these commands, so it needs no message.
         Command::Port(_) | Command::Top(_) => Ok(failure::CANCELLED_CODE),
+        Command::Logs(args) if args.follow => Ok(failure::CANCELLED_CODE),
         Command::Events(args) if args.follow => Ok(failure::CANCELLED_CODE),
         _ => Err(Failure::cancelled(
             "cancelled; the daemon may still finish the request",
@@ -131,6 +132,7 @@ async fn dispatch(
         Command::Transaction(command) => commands::transaction::run(command, client, ui).await,
         Command::Cp(args) => commands::files::copy(args, client, ui).await,
         Command::Ls(args) => commands::files::list(args, client, ui).await,
+        Command::Logs(args) => commands::logs::run(args, client, ui).await,
         Command::Port(args) => commands::port::run(args, client, ui).await,
         Command::Console(args) => commands::console::run(args, client, ui).await,
         Command::Mcp(args) => commands::mcp::run(args, team, client, ui).await,

@@ -77,18 +77,24 @@ impl Reservations {
         }
     }
 
-    /// Adds a reservation if it fits. One that exists is renewed, also under a lowered quota.
+    /// Adds a reservation if it fits. One that exists and does not grow is renewed, also under a
+    /// lowered quota.
     pub fn add(
         &mut self,
         id: SandboxId,
         new: Reservation,
         team: &TeamSettings,
     ) -> Result<(), Excess> {
-        if self.0.insert(id, new).is_some() {
+        let old = self.0.insert(id, new);
+        let covers = |old: Reservation| {
+            old.cpu_millis >= new.cpu_millis && old.memory_bytes >= new.memory_bytes
+        };
+        if old.is_some_and(covers) {
             return Ok(());
         }
         self.check(team).inspect_err(|_| {
             self.0.remove(&id);
+            self.0.extend(old.map(|old| (id, old)));
         })
     }
 

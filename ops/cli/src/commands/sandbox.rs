@@ -14,13 +14,14 @@ use tidepool_proto::labels::parse_label;
 use tidepool_proto::{ErrorReason, SandboxId};
 use tidepool_startup::seconds::parse_seconds;
 
-use crate::args::{SandboxArg, parse_not_empty, parse_variable};
+use crate::args::{SandboxArg, parse_cpus, parse_not_empty, parse_variable};
 use crate::client::Client;
 use crate::commands::compose::{ComposeOptions, prepare_group};
 use crate::commands::egress::EgressOptions;
 use crate::commands::events::warn_of_cut_request;
 use crate::commands::image_pull::create_with_login;
 use crate::commands::lifetime::{RenewArgs, renew_sandbox};
+use crate::commands::resize::{self, ResizeArgs, resize_sandbox};
 use crate::commands::sandbox_text::{describe, describe_list};
 use crate::commands::volume::{parse_image_mount, parse_volume};
 use crate::commands::{name_state_or_sleep, warn_about_gaps, warn_about_unrecognized_requests};
@@ -69,6 +70,9 @@ pub(crate) enum SandboxCommand {
         #[command(flatten)]
         sandbox: SandboxArg,
     },
+    /// Raise the limits of a sandbox, and keep its processes
+    #[command(after_help = resize::AFTER_HELP)]
+    Resize(ResizeArgs),
     /// Restart the time to live of a sandbox, or change that time
     Renew(RenewArgs),
     /// Save a sandbox and end it; `tidepool restore` starts the sandbox again
@@ -333,14 +337,6 @@ fn parse_network(text: &str) -> Result<bool, String> {
     }
 }
 
-/// Parses a number of CPUs into thousandths.
-fn parse_cpus(text: &str) -> Result<u32, String> {
-    match text.parse::<f64>() {
-        Ok(cpus) if (0.1..=4096.0).contains(&cpus) => Ok((cpus * 1000.0).round() as u32),
-        _ => Err("choose a number from 0.1 to 4096".into()),
-    }
-}
-
 fn parse_model_url(text: &str) -> Result<(String, String), String> {
     let (service, url) = text
         .split_once('=')
@@ -409,6 +405,7 @@ pub(crate) async fn run(command: SandboxCommand, client: &Client, ui: Ui) -> Res
             };
             list_sandboxes(range, &label, client, ui).await
         }
+        SandboxCommand::Resize(args) => resize_sandbox(args, client, ui).await,
         SandboxCommand::Renew(args) => renew_sandbox(args, client, ui).await,
         SandboxCommand::Show { sandbox } => {
             let info = client.ask(&calls::show_sandbox(&sandbox.name)).await?;

@@ -131,7 +131,11 @@ pub(crate) fn describe(s: &SandboxInfo) -> String {
     }
     if s.oom_kills > 0 {
         let killed = human::count(s.oom_kills, "process", "processes");
-        rows.push(("out of memory", format!("the kernel killed {killed}")));
+        let advice = human::advise_more_memory(s);
+        rows.push((
+            "out of memory",
+            format!("the kernel killed {killed}; {advice}"),
+        ));
     }
     if let Some(agent) = &s.agent {
         rows.push(("agent", human::escape(agent)));

@@ -36,6 +36,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("system", "`tidepool status` shows the used space, and `tidepool gc run` frees unused data"),
     ("tag", "use `tidepool image tag IMAGE NAME`"),
     ("unpause", "use `tidepool sandbox resume NAME`"),
+    ("update", "use `tidepool sandbox resize NAME --memory SIZE --cpus N`"),
     ("version", "use `tidepool --version`, or `tidepool status` for the daemon"),
     ("wait", "run the command without -d, or watch it with `tidepool command list NAME`"),
 ];

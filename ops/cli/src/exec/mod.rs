@@ -311,7 +311,20 @@ impl Exec {
         };
         drop(raw);
         let (ended, collected) = (ended?, written?);
+        if let Some(killed) = ended.turn.evidence.oom_kills() {
+            self.note_oom_kills(killed).await;
+        }
         self.print_outcome(&ended, collected)
+    }
+
+    async fn note_oom_kills(&self, killed: &str) {
+        let call = calls::show_sandbox(&self.sandbox);
+        let advice = match self.client.ask(&call).await {
+            Ok(sandbox) => human::advise_more_memory(&sandbox),
+            Err(_) => "see `tidepool sandbox resize --help`".into(),
+        };
+        let killed = human::escape(killed);
+        self.ui.note(&format!("{killed}; {advice}"));
     }
 
     /// Follows the command until its turn is committed. Only a person can do without lost input, so
@@ -522,12 +535,6 @@ impl Exec {
         }
         for what in turn.diverged.iter().chain(&turn.egress) {
             self.ui.warn(&human::escape(what));
-        }
-        if let Some(killed) = turn.evidence.oom_kills() {
-            self.ui.note(&format!(
-                "{}; see --memory of `tidepool sandbox create`",
-                human::escape(killed)
-            ));
         }
         if ended.status == ExitStatus::TimedOut {
             let after = self.request.timeout_ms.map_or(String::new(), |ms| {

@@ -66,7 +66,7 @@ const COMMON_LINES: [(&str, Outcome); 40] = [
     ("exec -it web bash", Does(&[r#"POST /exec {"argv":["bash"],"stdin":true}"#], "")),
     ("exec -d -u root web cron -f", Does(
         &[r#"POST /exec {"argv":["cron","-f"],"user":"root","background":true}"#], "")),
-    ("logs -f web", Does(&[], "")),
+    ("logs -f web", Does(&[], "ready")),
     ("stop web", Does(&["POST /stop"], "stopped web")),
     ("start old", Does(&["POST /restore"], "started old with 1 process")),
     ("restart web", Refuses(2, "`tidepool stop` and `tidepool start`")),
@@ -121,6 +121,8 @@ fn start_server() -> Server {
     let (web, old) = (sandbox("web", "running"), sandbox("old", "dead"));
     let started = json!({"type": "started", "key": "k", "replayed": false, "pid": 7});
     let exec = Reply::steps([Step::Line(started), exit(json!({"code": 0}))]);
+    let ready = json!({"time_ms": 0, "key": "k", "is_stderr": false, "data": "cmVhZHkK"});
+    let log = json!({"sandbox": ID, "entries": [ready], "next": "1", "is_stopped": true});
     let by_id = |end: &str| format!("/v1/sandboxes/{ID}{end}");
     let (show, stop, restore) = (by_id(""), by_id("/stop"), by_id("/restore"));
     let remove = by_id("?forget=true");
@@ -131,6 +133,7 @@ fn start_server() -> Server {
         ("/v1/sandboxes/web", Reply::json(web.clone())),
         ("/v1/sandboxes/old", Reply::json(old)),
         ("/v1/sandboxes/web/exec", exec),
+        ("/v1/sandboxes/web/logs?", Reply::json(log)),
         (&show, Reply::json(web)),
         (&remove, Reply::json(json!({}))),
         (&stop, Reply::json(json!({}))),

@@ -225,7 +225,10 @@ async fn move_sandbox(
 ) -> Result<Json<SandboxInfo>> {
     // In a task: the sandbox moves even if the client leaves, so its event must be logged too.
     let moved = async move {
-        let info = daemon.fleet()?.move_sandbox(&name, &request.host).await?;
+        let fleet = daemon.fleet()?;
+        let info = fleet
+            .move_sandbox(&name, &request.host, "moved by a user")
+            .await?;
         let to = info.host.as_ref().unwrap_or(&request.host);
         let event = actor.did(
             "sandbox.moved",

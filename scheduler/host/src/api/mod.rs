@@ -24,8 +24,10 @@ mod images;
 mod inside;
 mod labels;
 mod lifetimes;
+mod logs;
 mod member;
 pub mod model;
+mod resize;
 mod responses;
 mod sandboxes;
 mod sleep;
@@ -100,6 +102,8 @@ pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
         .merge_from(egress::list_running_routes().into_openapi())
         .merge_from(list_waking_routes().into_openapi())
         .merge_from(sleep::list_routes().into_openapi())
+        .merge_from(resize::list_routes().into_openapi())
+        .merge_from(logs::list_routes().into_openapi())
         .merge_from(inside::list_quiet_routes().into_openapi())
         .merge_from(views::list_routes().into_openapi())
         .merge_from(inside::list_routes().into_openapi());
@@ -127,11 +131,13 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .route_layer(awake.clone())
         .merge(egress::list_forwarded_routes())
         .merge(forks::list_routes())
+        .merge(logs::list_routes())
         .merge(sandboxes::list_forwarded_routes());
     let of_running = inside::list_routes()
         .merge(egress::list_running_routes())
         .route_layer(awake)
         .merge(inside::list_quiet_routes())
+        .merge(resize::list_routes())
         .merge(sleep::list_routes());
     let operator = OperatorClient(daemon.require_operator().ok().cloned());
     let of_host = sandboxes::list_own_routes()

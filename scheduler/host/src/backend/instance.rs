@@ -6,12 +6,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tidepool_fs::ChunkSource;
 use tidepool_proto::api::SandboxUsage;
-use tidepool_runtime::{Router, SandboxName, Traffic};
+use tidepool_runtime::{Router, SandboxName, SandboxSpec, Traffic};
 use tidepool_scheduler_core::merge::Merge;
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::disks::sandbox_dir::SandboxDir;
-use crate::error::Result;
+use crate::error::{HostError, Result};
 
 /// One life of a sandbox. A handle may outlive it, and keeps none of its resources.
 #[async_trait]
@@ -71,6 +71,11 @@ pub(crate) trait Instance: Send + Sync {
 
     /// Reads how many more bytes its files may take.
     async fn read_free_bytes(&self) -> Result<u64>;
+
+    /// Gives it the limits of memory, processes and CPU time that `spec` has.
+    async fn change_limits(&self, _spec: &SandboxSpec) -> Result<()> {
+        Err(HostError::invalid("this kind of sandbox cannot be resized"))
+    }
 
     /// Returns whether it runs under a higher memory limit than its own, which its restore needed.
     fn is_memory_limit_raised(&self) -> bool;

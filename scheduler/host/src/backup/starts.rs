@@ -102,7 +102,8 @@ async fn start_sandbox(
         operator: &host.store.client,
     };
     let target = target.ok_or_else(|| HostError::conflict("no host takes sandboxes"))?;
-    let started = fleet.move_sandbox(&id, &hex::encode(&target.id)).await?;
+    let to = hex::encode(&target.id);
+    let started = fleet.move_sandbox(&id, &to, "moved by a user").await?;
     // A host of an older release does not read the pause from the store.
     if pauses && started.state != SandboxState::Paused {
         let holder = host.store.client.assignment(sandbox.id).await?.holder;

@@ -174,11 +174,16 @@ impl Fleet<'_> {
     }
 
     /// Moves a sandbox to another host and waits until it runs there.
-    pub(crate) async fn move_sandbox(&self, which: &str, to: &str) -> Result<SandboxInfo> {
+    pub(crate) async fn move_sandbox(
+        &self,
+        which: &str,
+        to: &str,
+        reason: &str,
+    ) -> Result<SandboxInfo> {
         let sandbox = self.host.sandboxes.find_or_learn(which).await?;
         let target = self.find_host(to).await?;
         let client = &self.host.store.client;
-        let (needs, reason) = (&sandbox.record.needs, "moved by a user");
+        let needs = &sandbox.record.needs;
         // `false`: take the sandbox even from a living holder.
         let assigned = client.assign_with_needs(sandbox.id, needs, target, reason, false);
         let assigned = assigned.await?;

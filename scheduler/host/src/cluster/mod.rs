@@ -9,6 +9,7 @@
 //! | [`arrival`], [`departure`] | start a sandbox here; hand one to another host |
 //! | [`search`] | finds the host for a creation, a fork or a restore, and passes the request on |
 //! | [`mover`], [`rebalance`] | give sandboxes away: for a drain, for lack of memory, for balance |
+//! | [`resize`] | gives a sandbox new limits, on a host that has room for them |
 //! | [`prefetch`], [`readiness`] | fetch in advance, so that moves and failovers are short |
 //! | [`forwarding`], [`exec`] | pass requests and commands on to a sandbox's host |
 //! | [`link_monitor`] | finds broken links to other hosts, and detours around them |
@@ -33,5 +34,6 @@ pub(crate) mod readiness;
 pub(crate) mod rebalance;
 pub(crate) mod reconciler;
 mod removal;
+pub(crate) mod resize;
 pub(crate) mod search;
 pub(crate) mod watcher;

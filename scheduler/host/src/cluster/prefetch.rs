@@ -33,7 +33,9 @@ pub(crate) async fn prefetch_sandbox(host: &Host, which: &str, request: &Prefetc
         return Ok(());
     }
     let (_, stored) = find_newest_checkpoint(host, &sandbox).await?;
-    let mut manifest = host.plan_restore(&sandbox.record, stored, false)?.manifest;
+    let mut manifest = host
+        .plan_restore(&sandbox.resized_record(), stored, false)?
+        .manifest;
     if !request.with_processes {
         // The sandbox still runs, and stays where it is after a refusal.
         let demand = host.describe_stored(&sandbox, &manifest);

@@ -11,7 +11,8 @@ use tidepool_fs::ChunkSource;
 use tidepool_fs::restore::apply_edits;
 use tidepool_proto::api::SandboxUsage;
 use tidepool_runtime::{
-    Containers, Process, Router, SandboxName, Traffic, count_unread_bytes, read_age, signs_of_life,
+    Containers, Process, Router, SandboxName, SandboxSpec, Traffic, count_unread_bytes, read_age,
+    signs_of_life,
 };
 use tidepool_scheduler_core::merge::Merge;
 use tokio::net::{TcpListener, TcpStream};
@@ -138,6 +139,14 @@ impl Instance for Container {
         let disk = rustix::fs::statvfs(self.dir.upper());
         let disk = disk.context("reading the sandbox's free space")?;
         Ok(disk.f_bavail * disk.f_frsize)
+    }
+
+    async fn change_limits(&self, spec: &SandboxSpec) -> Result<()> {
+        let resources = self.runtime.resources();
+        resources.change_limits(&self.name, spec).await?;
+        *self.due_memory_limit.lock() = resources.read_due_memory_limit(&self.name);
+        self.retry_memory_limit().await;
+        Ok(())
     }
 
     fn is_memory_limit_raised(&self) -> bool {

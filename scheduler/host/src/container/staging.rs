@@ -35,6 +35,8 @@ pub(crate) struct StagedCheckpoint {
 pub(crate) struct StagedFiles {
     dir: StagingDir,
     tree: TreeId,
+    /// The size limit of their disk.
+    limit: u64,
     pub(crate) index: Arc<TreeIndex>,
     pub(crate) stamps: Arc<InodeStamps>,
     /// Why some files have other inode numbers than at the checkpoint.
@@ -72,7 +74,8 @@ impl ContainerHost {
     ) -> Result<StagedCheckpoint> {
         let (files, images) = earlier.map(|old| (old.files, old.images)).unzip();
         // Drop outdated parts first: old and new may not fit at once.
-        let files = files.filter(|files| files.tree == manifest.upper);
+        let wanted = (manifest.upper, self.choose_disk_limit(manifest)?);
+        let files = files.filter(|files| (files.tree, files.limit) == wanted);
         let tree = manifest.processes.as_ref().map(|processes| processes.tree);
         let _reused = images.flatten().filter(|images| Some(images.tree) == tree);
         let files = async {
@@ -113,6 +116,12 @@ impl ContainerHost {
         fetched.map_err(offer_salvage).context("restoring files")
     }
 
+    fn choose_disk_limit(&self, manifest: &Manifest) -> Result<u64> {
+        let spec = self.store.open_spec(manifest)?;
+        let spec = self.limits.complete(spec, manifest.upper_bytes);
+        Ok(spec.disk_bytes.unwrap_or(manifest.upper_bytes))
+    }
+
     /// Returns the files of a checkpoint, and how many bytes came from the store.
     #[tracing::instrument(level = "debug", skip_all)]
     async fn stage_files(
@@ -122,10 +131,7 @@ impl ContainerHost {
         report: &Reporter,
     ) -> Result<(StagedFiles, u64)> {
         let dir = StagingDir::create(&self.staging_dir, &format!("{id}."))?;
-        let spec = self
-            .limits
-            .complete(self.store.open_spec(manifest)?, manifest.upper_bytes);
-        let limit = spec.disk_bytes.unwrap_or(manifest.upper_bytes);
+        let limit = self.choose_disk_limit(manifest)?;
         let order = DiskOrder {
             sandbox: id,
             dir: dir.path().to_owned(),
@@ -142,6 +148,7 @@ impl ContainerHost {
         let files = StagedFiles {
             dir,
             tree: manifest.upper,
+            limit,
             index: computed.index,
             stamps: computed.stamps,
             lost_numbers: computed.lost_numbers,

@@ -12,6 +12,7 @@ use tidepool_proto::{Epoch, ErrorReason, SandboxId};
 use tidepool_runtime::SandboxSpec;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::mpsc::UnboundedSender;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::{Adoption, Launch, Staged, Started, offer_files_only};
 use crate::context::HostContext;
@@ -22,6 +23,7 @@ use crate::host::e2b::{open_envd_port, wants_boot_id};
 use crate::progress::Reporter;
 use crate::sandbox::deaths::DeathWatch;
 use crate::sandbox::file_job::{discard_job, is_file_job};
+use crate::sandbox::log_keeper::keep_saving_log;
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::proxy::{RunningEgress, RunningProxy};
 use crate::sandbox::record::LocalRecord;
@@ -195,6 +197,7 @@ impl Launcher {
     /// later. Succeeds also if both are gone already.
     pub(crate) async fn tear_down(&self, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
         state.running = None;
+        sandbox.forget_log_segment();
         let _instance = sandbox.lock_instance().await;
         let name = sandbox.instance_name()?;
         let mounts = sandbox.dir.hold_mounts();
@@ -218,7 +221,7 @@ impl Launcher {
         // No restored process needs an older init, so use that of this build.
         let spec = SandboxSpec {
             init: Some(self.context.backends.resources.init_digest().to_owned()),
-            ..sandbox.record.spec.clone()
+            ..sandbox.resized_record().spec
         };
         self.build_local_record(sandbox, epoch, sandbox.record.init_nonce, spec)
     }
@@ -232,7 +235,7 @@ impl Launcher {
         let spec = SandboxSpec {
             // A fork may have another limit and other rules than the checkpoint that it began with.
             filtered: sandbox.record.spec.filtered,
-            cpu_millis: sandbox.record.spec.cpu_millis,
+            cpu_millis: sandbox.limits().cpu_millis,
             ..self.context.store.open_spec(manifest)?
         };
         Ok(self.build_local_record(sandbox, epoch, manifest.init_nonce, spec))
@@ -301,6 +304,10 @@ impl Launcher {
                 .await?,
             _envd_port: open_envd_port(&self.context, sandbox, &*instance).await,
             _idle_checkpoints: begin_idle_checkpoints(&self.context, sandbox),
+            _log_keeper: AbortOnDropHandle::new(tokio::spawn(keep_saving_log(
+                self.context.clone(),
+                sandbox.clone(),
+            ))),
             _death_watch: DeathWatch::start(sandbox.id, instance.clone(), self.deaths.clone()),
             jobs: OpenJobs::default(),
             are_jobs_unlisted: false,

@@ -92,8 +92,8 @@ impl Host {
 
     /// Describes a sandbox that is about to be restored from a checkpoint.
     pub(crate) fn describe_stored(&self, sandbox: &Sandbox, manifest: &Manifest) -> Demand {
-        let (spec, processes) = (&sandbox.record.spec, manifest.processes.as_ref());
-        let bytes = processes.map_or(0, |p| p.bytes.min(spec.memory_bytes.unwrap_or(u64::MAX)));
+        let (limit, processes) = (sandbox.limits().memory_bytes, manifest.processes.as_ref());
+        let bytes = processes.map_or(0, |p| p.bytes.min(limit.unwrap_or(u64::MAX)));
         let dumped = processes.filter(|_| self.depends_on_host(sandbox));
         let notes = dumped.and_then(|_| self.store.open_notes(manifest).ok());
         Demand {

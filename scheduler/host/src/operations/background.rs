@@ -17,10 +17,12 @@ use tokio::sync::mpsc::{Receiver, Sender};
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::key::generate_key;
 use crate::operations::checkpoint::take_checkpoint;
 use crate::sandbox::Sandbox;
 use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::file_job::is_file_job;
+use crate::turn::command::FinishedCommand;
 
 /// A command that ends within this time needs no checkpoint of its start.
 const SHORT_COMMAND: Duration = Duration::from_millis(200);
@@ -159,7 +161,12 @@ async fn save_input(
     let running = sandbox.running_as(&copy, &mut state)?;
     // The input may lie in init alone, whose memory the inspector ignores.
     if running.jobs.mark_changed(&key) {
-        take_checkpoint(&host, &sandbox, &mut state).await?;
+        // The input has arrived, so a failed dump must not fail the call. A retry would double it.
+        let turn = FinishedCommand {
+            is_whole: true,
+            ..FinishedCommand::of_work(generate_key("checkpoint"), "(checkpoint)".into())
+        };
+        sandbox.end_turn(&host, &mut state, turn, None).await?;
     }
     Ok(())
 }

@@ -61,7 +61,8 @@ pub(crate) async fn create_sandbox(
     let origin = Origin::of(&request.key, &request)?;
     let team = admit_to_team(host, &request.name).await?;
     let image = host.images.obtain_image(&request.image, &report).await?;
-    let workdir = (request.cwd.is_none() && image.cwd.len() > 1).then(|| image.cwd.clone());
+    let workdir = Some(request.cwd.as_ref().unwrap_or(&image.cwd).clone());
+    let workdir = workdir.filter(|dir| dir.len() > 1);
     let mut attachments = Attachments::prepare(host, &request, &image, &report).await?;
     let policy = request.egress.clone();
     let mut record = build_record(host, request, image, origin, team.as_ref())?;
@@ -111,7 +112,7 @@ pub(crate) async fn create_sandbox(
     Ok(host.sandboxes.describe(&sandbox))
 }
 
-/// Makes the image's working directory if no layer has it, as container engines do.
+/// Makes the working directory if the image lacks it, as container engines do.
 async fn make_workdir(init: &InitClient, dir: &str) -> Result<()> {
     let id = generate_key(FILE_JOB_PREFIX);
     let argv = FILE_TOOL.into_iter().chain(["mkdir", dir]);

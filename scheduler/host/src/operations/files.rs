@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use tidepool_proto::api::files::*;
 use tidepool_proto::api::{ExecEvent, ExecRequest};
 use tidepool_proto::turn::ExitStatus;
+use tidepool_proto::{ErrorKind, ErrorReason};
 use tidepool_runtime::{ExitStatus as JobStatus, JobControl};
 use tokio::sync::mpsc;
 
@@ -20,7 +21,7 @@ use crate::key::checked_key;
 use crate::operations::exec::{check_request, run_exec};
 use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::commands::MAX_COMMAND;
-use crate::sandbox::file_job::{FileJob, FileResult, ToolSetup, check_exit};
+use crate::sandbox::file_job::{FileJob, FileResult, ToolSetup, are_anchored, check_exit};
 use crate::sandbox::guard::TurnGuard;
 use crate::sandbox::{Sandbox, shorten};
 use crate::turn::command::FinishedCommand;
@@ -177,8 +178,33 @@ impl Files {
             key,
             ..ExecRequest::default()
         })?;
+        // Earlier releases have journaled their keys without a directory, so that form comes first.
+        let in_root = ExecRequest {
+            cwd: Some("/".into()),
+            ..request.clone()
+        };
+        // The tool did not start: its directory is gone, or its key has run in the root before.
+        let needs_root = |e: &FileError| {
+            let is_repeated =
+                e.kind == ErrorKind::Conflict && e.reason != Some(ErrorReason::RolledBack);
+            e.errno.is_none() && (is_repeated || e.kind == ErrorKind::Invalid)
+        };
+        match self.run_change(request).await {
+            Err(e) if needs_root(&e) && are_anchored(&arguments[1..]) => {
+                self.run_change(in_root).await
+            }
+            changed => changed,
+        }
+    }
+
+    async fn run_change(&self, request: ExecRequest) -> FileResult<Option<FileInfo>> {
         let (tx, mut events) = mpsc::channel(QUEUED_EVENTS);
-        tokio::spawn(run_exec(self.host, self.sandbox, request, tx));
+        tokio::spawn(run_exec(
+            self.host.clone(),
+            self.sandbox.clone(),
+            request,
+            tx,
+        ));
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
         let decode = |data| STANDARD.decode(data).expect("this daemon has encoded it");
         let status = loop {
@@ -284,7 +310,10 @@ async fn stream_output(mut job: FileJob) -> FileResult<Body> {
         return Ok(Body::empty());
     };
     let rest = futures::stream::try_unfold(job, |mut job| async {
-        let piece = job.read_piece().await.map_err(|e| e.message)?;
+        let piece = job.read_piece().await.map_err(|e| {
+            tracing::info!(error = e.message, "a download broke off");
+            e.message
+        })?;
         Ok::<_, String>(piece.map(|piece| (piece, job)))
     });
     Ok(Body::from_stream(

@@ -63,13 +63,15 @@ pub(crate) async fn fork_sandbox(
         Some(which) => host.store.resolve_checkpoint(parent.id, which).await?,
         None => take_newest_checkpoint(host, &parent, &report).await?,
     };
+    // Another host may have resized the parent.
+    parent.load_record(&host.store).await?;
     let RestorePlan { manifest, notes } =
         plan_fork(host, &parent, manifest, &request, team.as_ref())?;
     let mut record = build_record(host, &parent, &manifest, &request, origin.clone())?;
     record.forked_from = Some(checkpoint);
     // A stopped fork is to keep its checkpoint, whatever becomes of its parent.
     if !request.stopped {
-        record.lifetime = inherit_lifetime(host, &parent).await?;
+        record.lifetime = inherit_lifetime(&parent);
     }
     join_team(&mut record, team.as_ref());
     add_need(host, &mut record)?;
@@ -190,7 +192,7 @@ fn plan_fork(
         ));
     }
     // Files need no accelerator.
-    let mut source = parent.record.clone();
+    let mut source = parent.resized_record();
     if request.files_only && request.isolation.is_some() {
         source.needs.retain(|need| !needs::is_of_vms(need));
     }
@@ -224,7 +226,7 @@ fn build_record(
 ) -> Result<SandboxRecord> {
     let spec = SandboxSpec {
         hostname: strip_team(&request.name).to_owned(),
-        cpu_millis: request.cpu_millis.or(parent.record.spec.cpu_millis),
+        cpu_millis: request.cpu_millis.or(parent.limits().cpu_millis),
         ..host.store.open_spec(manifest)?
     };
     if request.cpu_millis.is_some() {

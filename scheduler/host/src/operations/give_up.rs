@@ -89,6 +89,7 @@ pub(crate) async fn save_instance(
     processes: Processes,
 ) -> Result<()> {
     sandbox.announce_pause(host, state).await?;
+    sandbox.save_log(host, state).await;
     let is_pause_saved = sandbox.running_here(state)?.local.is_pause_saved;
     // The instance may have the only whole copy of a file. A machine that will be taken away has no
     // time to offer everything again.

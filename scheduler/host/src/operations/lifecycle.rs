@@ -123,6 +123,7 @@ pub(crate) async fn remove_sandbox(
         }
         delete_sandbox(host, &sandbox, &mut state).await
     } else {
+        sandbox.save_log(host, &state).await;
         end_until_restored(host, &sandbox, &mut state).await
     }
 }

@@ -53,9 +53,8 @@ pub(crate) fn begin_lifetime(request: &CreateSandbox) -> Result<Option<Lifetime>
 }
 
 /// Returns the lifetime of a new fork: that of its parent, from now on.
-pub(crate) async fn inherit_lifetime(host: &Host, parent: &Sandbox) -> Result<Option<Lifetime>> {
-    let (_, record) = parent.load_record(&host.store).await?;
-    Ok(record.lifetime.map(|lifetime| lifetime.renew(now_ms())))
+pub(crate) fn inherit_lifetime(parent: &Sandbox) -> Option<Lifetime> {
+    parent.lifetime().map(|lifetime| lifetime.renew(now_ms()))
 }
 
 /// Begins the time to live of a sandbox anew. It neither wakes the sandbox nor asks its host.

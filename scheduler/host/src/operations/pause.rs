@@ -25,6 +25,7 @@ pub(crate) async fn pause_instance(
     sandbox: &Sandbox,
     state: &mut TurnState,
 ) -> Result<()> {
+    sandbox.save_log(host, state).await;
     let running = sandbox.running_here(state)?;
     if !running.local.paused {
         sandbox.run_hook(running, Hook::BeforeCheckpoint).await;

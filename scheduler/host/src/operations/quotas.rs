@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use tidepool_proto::SandboxId;
-use tidepool_proto::api::SandboxState;
 use tidepool_proto::api::teams::TeamSettings;
+use tidepool_proto::api::{SandboxLimits, SandboxState};
 use tidepool_proto::teams::{find_team, is_visible};
 use tidepool_runtime::SandboxSpec;
 use tidepool_scheduler_core::quotas::{
@@ -18,6 +18,7 @@ use crate::error::Result;
 use crate::host::Host;
 use crate::host::listing::list_living_everywhere;
 use crate::sandbox::Sandbox;
+use crate::sandbox::limits::read_limits;
 use crate::teams::describe_excess;
 
 /// Assignments that are read at the same time.
@@ -72,16 +73,36 @@ impl<'a> QuotaShare<'a> {
     }
 
     fn build_reservation(&self) -> Reservation {
-        Reservation::new(self.spec.cpu_millis, self.spec.memory_bytes, now_ms())
+        // `spec` may be from before a resize.
+        let known = self.host.sandboxes.get(self.id);
+        build_reservation(known.map_or_else(|| read_limits(self.spec), |known| known.limits()))
     }
 
     /// Fails if the team would exceed a quota, or has lost a grant that the sandbox needs.
     pub(crate) async fn reserve(&self) -> Result<()> {
         self.host.teams.check_grants(self.name, self.spec).await?;
+        self.add(self.build_reservation()).await
+    }
+
+    /// Reserves the new limits of a running sandbox.
+    pub(crate) async fn resize(&self, limits: SandboxLimits) -> Result<()> {
+        self.add(build_reservation(limits)).await
+    }
+
+    /// Fails if a sandbox with these limits could not start even as the only one of its team.
+    pub(crate) async fn check_alone(&self, limits: SandboxLimits) -> Result<()> {
         let Some((team, quotas)) = self.find_quotas().await? else {
             return Ok(());
         };
-        let add = |all: &mut Reservations| all.add(self.id, self.build_reservation(), &quotas);
+        let added = Reservations::default().add(self.id, build_reservation(limits), &quotas);
+        added.map_err(|excess| describe_excess(team, excess))
+    }
+
+    async fn add(&self, reservation: Reservation) -> Result<()> {
+        let Some((team, quotas)) = self.find_quotas().await? else {
+            return Ok(());
+        };
+        let add = |all: &mut Reservations| all.add(self.id, reservation, &quotas);
         if update(self.host, team, add).await?.is_ok() {
             return Ok(());
         }
@@ -122,6 +143,10 @@ impl<'a> QuotaShare<'a> {
             );
         }
     }
+}
+
+fn build_reservation(limits: SandboxLimits) -> Reservation {
+    Reservation::new(limits.cpu_millis, limits.memory_bytes, now_ms())
 }
 
 async fn update<R>(host: &Host, team: &str, change: impl Fn(&mut Reservations) -> R) -> Result<R> {

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tidepool_fs::TreeIndex;
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::{ExecResult, ExitStatus, Output, TurnRecord, Verdict};
@@ -29,6 +30,7 @@ use crate::operations::repeated::{describe_repeated, verify_repeated};
 use crate::operations::verification::verify_checkpoint;
 use crate::progress::Reporter;
 use crate::sandbox::hooks::Hook;
+use crate::sandbox::limits::read_limits;
 use crate::sandbox::restore_plan::RestorePlan;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::turn::deferred::Rerun;
@@ -43,6 +45,8 @@ struct Target {
     /// The manifest as the store has it.
     stored: Manifest,
     plan: RestorePlan,
+    /// The limits of the sandbox when the plan was made.
+    limits: SandboxLimits,
     files_only: bool,
     verify: bool,
     /// The bytes that its verification has read in the store.
@@ -222,21 +226,44 @@ impl<'a> Restore<'a> {
             // The restored sandbox has died since.
             return self.revive(&mut state, &ask_for_newest(request)).await;
         }
+        self.replace_instance(&mut state, target, staged, old_index)
+            .await
+    }
+
+    /// Replaces an instance that has just been saved, and is still frozen, by its checkpoint.
+    pub(crate) async fn renew_instance(&self, state: &mut TurnState) -> Result<RestoreInfo> {
+        let target = self.find_target(&RestoreRequest::default()).await?;
+        let old_index = self.host.disks.computed.recent.find_own(self.sandbox.id);
+        let staged = self.stage(&target, None).await?;
+        self.replace_instance(state, target, staged, old_index)
+            .await
+    }
+
+    /// Switches from the running instance to a staged checkpoint, or back if that fails.
+    async fn replace_instance(
+        &self,
+        state: &mut TurnState,
+        target: Target,
+        staged: Box<dyn Staged>,
+        old_index: Option<Arc<TreeIndex>>,
+    ) -> Result<RestoreInfo> {
+        let (host, sandbox) = (self.host, self.sandbox);
         // If another host has taken the sandbox over meanwhile, the claim fails.
         self.claim_sandbox().await?;
+        sandbox.save_log(host, state).await;
         let (rolls_back, epoch) = (!target.is_newest, state.epoch);
-        let old = Predecessor::set_aside(host, sandbox, &mut state, old_index).await?;
+        let old = Predecessor::set_aside(host, sandbox, state, old_index).await?;
         if rolls_back {
             sandbox.note(LifeEvent::BeginRollback(epoch));
         }
-        let switched = self.switch_to(&mut state, target, staged).await;
+        let switched = self.switch_to(state, target, staged).await;
         let name = &sandbox.record.name;
         match (switched, old) {
             (Err(e), Some(old)) => {
                 if rolls_back {
                     sandbox.note(LifeEvent::RollbackFailed);
                 }
-                let outcome = match old.put_back(&mut state).await {
+                let outcome = match old.put_back(state).await {
                     Ok(()) => "it runs on as before".into(),
                     Err(lost) => format!("it has ended: {lost}"),
                 };
@@ -244,7 +271,7 @@ impl<'a> Restore<'a> {
             }
             (switched, old) => {
                 if let Some(old) = old {
-                    old.give_way(&state).await;
+                    old.give_way(state).await;
                 }
                 switched.context(format!("restoring {name}"))
             }
@@ -305,9 +332,11 @@ impl<'a> Restore<'a> {
             Some(which) => host.store.resolve_checkpoint(sandbox.id, which).await?,
             None => find_newest_checkpoint(host, sandbox).await?,
         };
+        let record = sandbox.resized_record();
         let mut target = Target {
             checkpoint,
-            plan: host.plan_restore(&sandbox.record, stored.clone(), request.files_only)?,
+            plan: host.plan_restore(&record, stored.clone(), request.files_only)?,
+            limits: read_limits(&record.spec),
             stored,
             files_only: request.files_only,
             verify: request.verify,
@@ -411,14 +440,17 @@ impl<'a> Restore<'a> {
         mut staged: Box<dyn Staged>,
     ) -> Result<u64> {
         let (host, sandbox) = (self.host, self.sandbox);
-        let head = host.store.head(sandbox.id).await?;
-        if target.is_newest
-            && let Some((newest, newer, _)) = &head
-            && *newest != target.checkpoint
-        {
-            // Turns were committed while the checkpoint was fetched.
-            target.plan = host.plan_restore(&sandbox.record, newer.clone(), target.files_only)?;
-            (target.checkpoint, target.stored) = (*newest, newer.clone());
+        let store = &host.store;
+        let (head, (_, record)) =
+            tokio::try_join!(store.head(sandbox.id), sandbox.load_record(store))?;
+        let newer = head.as_ref().filter(|(id, ..)| *id != target.checkpoint);
+        let newer = newer.filter(|_| target.is_newest);
+        // Turns were committed while the checkpoint was fetched, or the sandbox was resized.
+        if newer.is_some() || read_limits(&record.spec) != target.limits {
+            if let Some((newest, manifest, _)) = newer {
+                (target.checkpoint, target.stored) = (*newest, manifest.clone());
+            }
+            target.plan = host.plan_restore(&record, target.stored.clone(), target.files_only)?;
             self.verify_if_asked(target).await?;
             staged = self.stage(target, Some(staged)).await?;
         }

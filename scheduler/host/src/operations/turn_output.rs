@@ -40,14 +40,24 @@ pub(crate) async fn read_turn_output(
 }
 
 async fn read_stream(store: &Store, output: &Output, wanted: &Range<usize>) -> Result<StreamPage> {
+    Ok(StreamPage {
+        data: STANDARD.encode(read_range(store, output, wanted).await?),
+        total_bytes: match output {
+            Output::Inline(bytes) => bytes.len() as u64,
+            Output::Stored(blob) => blob.len,
+        },
+    })
+}
+
+/// Reads a part of a journaled stream.
+pub(super) async fn read_range(
+    store: &Store,
+    output: &Output,
+    wanted: &Range<usize>,
+) -> Result<Vec<u8>> {
     let blob = match output {
         Output::Stored(blob) => blob,
-        Output::Inline(bytes) => {
-            return Ok(StreamPage {
-                data: STANDARD.encode(select_wanted(bytes, 0, wanted)),
-                total_bytes: bytes.len() as u64,
-            });
-        }
+        Output::Inline(bytes) => return Ok(select_wanted(bytes, 0, wanted).to_vec()),
     };
     // Hosts fill every chunk but the last. The format allows shorter ones, which cannot be skipped.
     let are_full = blob.chunks.len() as u64 == blob.len.div_ceil(MAX_CHUNK_LEN as u64);
@@ -67,10 +77,7 @@ async fn read_stream(store: &Store, output: &Output, wanted: &Range<usize>) -> R
             offset += chunk.len();
         }
     }
-    Ok(StreamPage {
-        data: STANDARD.encode(bytes),
-        total_bytes: blob.len,
-    })
+    Ok(bytes)
 }
 
 /// Returns the wanted part of a piece that begins at `offset` of its stream.

@@ -4,11 +4,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tidepool_proto::teams::strip_team;
 use tidepool_proto::{Epoch, ErrorKind, ErrorReason};
 use tidepool_runtime::{InitClient, SandboxError};
 
 use crate::backend::instance::Instance;
 use crate::error::{HostError, Result};
+use crate::sandbox::limits::check_resizable;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 
 /// How long the daemon may need to notice the end of init, once its connections have broken.
@@ -49,6 +51,32 @@ impl Sandbox {
             Ok(running) if running.instance.is_same(&*copy.instance) => Ok(running),
             _ => Err(self.describe_interruption()),
         }
+    }
+
+    /// Notes that the instances from the one in epoch `from` to the one in `to` lose nothing between
+    /// them. The state is locked from before the first one is frozen until the last one runs.
+    pub(crate) fn join_epochs(&self, from: Epoch, to: Epoch) {
+        let joined = &mut self.public.lock().joined_epochs;
+        let earlier = joined.as_ref().filter(|earlier| earlier.contains(&from));
+        *joined = Some(earlier.map_or(from, |earlier| *earlier.start())..=to);
+    }
+
+    /// Returns whether another copy may go on exactly where this one has ended.
+    pub(crate) fn may_have_successor(&self, copy: &SandboxCopy) -> bool {
+        let joined = self.public.lock().joined_epochs.clone();
+        joined.is_some_and(|joined| joined.contains(&copy.epoch))
+    }
+
+    /// Returns the copy that goes on exactly where this one has ended.
+    pub(crate) fn find_successor(
+        &self,
+        copy: &SandboxCopy,
+        state: &TurnState,
+    ) -> Option<SandboxCopy> {
+        let joined = self.public.lock().joined_epochs.clone()?;
+        let now = SandboxCopy::of(state.running.as_ref()?);
+        let is_joined = joined.contains(&copy.epoch) && joined.contains(&now.epoch);
+        (is_joined && !now.instance.is_same(&*copy.instance)).then_some(now)
     }
 
     /// Awaits a request to init. If the copy ends meanwhile, the error invites a retry.
@@ -104,13 +132,23 @@ impl Sandbox {
             }
             ErrorReason::OutOfMemory => format!(
                 "{name} ran out of memory and ended while the command ran; \
-                 `tidepool sandbox show {name}` tells whether its last checkpoint was restored"
+                 `tidepool sandbox show {name}` tells whether its last checkpoint was restored{}",
+                self.advise_more_memory()
             ),
             _ => format!(
                 "{name} ended while the command ran{detail}; its last checkpoint can be restored"
             ),
         };
         HostError::unavailable(reason, why)
+    }
+
+    fn advise_more_memory(&self) -> String {
+        let (name, limit) = (strip_team(&self.record.name), self.limits().memory_bytes);
+        let limit = limit.filter(|_| check_resizable(&self.record).is_ok());
+        limit.map_or(String::new(), |bytes| {
+            let mib = bytes.div_ceil(1 << 19);
+            format!("; for more memory, run `tidepool sandbox resize {name} --memory {mib}M`")
+        })
     }
 
     fn describe_interruption(&self) -> HostError {

@@ -83,6 +83,7 @@ impl FileJob {
             job: id.clone(),
             argv: (setup.build_argv(arguments).into_iter().map(Vec::from)).collect(),
             env: setup.env.into_iter().map(Vec::from).collect(),
+            cwd: are_anchored(arguments.get(1..2).unwrap_or_default()).then(|| b"/".to_vec()),
             user: setup.user,
             stdin: matches!(arguments, ["write" | "unpack", ..]),
             ..JobRequest::default()
@@ -141,6 +142,13 @@ impl Drop for FileJob {
         self.tools.0.lock().remove(&self.id);
         tokio::spawn(discard_job(self.copy.init.clone(), self.id.clone()));
     }
+}
+
+/// Returns whether paths mean the same in every working directory. The sandbox's may be gone.
+pub(crate) fn are_anchored(paths: &[&str]) -> bool {
+    let is_anchored =
+        |path: &&str| matches!(path.as_bytes(), [b'/', ..] | [b'~'] | [b'~', b'/', ..]);
+    paths.iter().all(is_anchored)
 }
 
 /// Maps the tool's exit status to a result. A failing tool exits with the `errno` as its code.

@@ -7,7 +7,9 @@
 use std::time::Duration;
 
 use tidepool_proto::api::SandboxState;
-use tidepool_runtime::{ExitStatus, InitClient, JobEvent, JobRequest};
+use tidepool_runtime::{
+    ErrorKind as InitErrorKind, ExitStatus, InitClient, JobEvent, JobRequest, SandboxError,
+};
 
 use crate::error::Result;
 use crate::key::{FILE_JOB_PREFIX, generate_key};
@@ -57,14 +59,23 @@ impl Sandbox {
 async fn run_program(init: &InitClient, program: &str) -> Result<Option<ExitStatus>> {
     // Like a file job it has no turn, and the next daemon discards it.
     let id = generate_key(FILE_JOB_PREFIX);
-    let mut job = init
-        .spawn(JobRequest {
-            job: id.clone(),
-            argv: vec![program.into()],
-            timeout_ms: Some(MAX_TIME.as_millis() as u64),
-            ..JobRequest::default()
-        })
-        .await?;
+    let mut request = JobRequest {
+        job: id.clone(),
+        argv: vec![program.into()],
+        timeout_ms: Some(MAX_TIME.as_millis() as u64),
+        ..JobRequest::default()
+    };
+    let mut job = match init.spawn(request.clone()).await {
+        // The sandbox's working directory may be gone.
+        Err(SandboxError::Refused {
+            kind: InitErrorKind::Invalid,
+            ..
+        }) => {
+            request.cwd = Some(b"/".to_vec());
+            init.spawn(request).await?
+        }
+        spawned => spawned?,
+    };
     let mut status = None;
     while let Some(event) = job.events.recv().await {
         if let JobEvent::Exited { status: ended, .. } = event {

@@ -12,6 +12,8 @@ pub(crate) mod guard;
 pub(crate) mod hooks;
 pub(crate) mod ignore_rules;
 mod life;
+pub(crate) mod limits;
+pub(crate) mod log_keeper;
 pub(crate) mod open_jobs;
 pub(crate) mod order;
 pub(crate) mod origin;
@@ -24,6 +26,7 @@ pub(crate) mod sleep;
 mod stored_policy;
 pub(crate) mod unknown_fields;
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -50,6 +53,8 @@ use crate::sandbox::commands::RunningCommands;
 use crate::sandbox::deaths::DeathWatch;
 use crate::sandbox::file_job::FileTools;
 use crate::sandbox::ignore_rules::list_ignore_rules;
+use crate::sandbox::limits::read_limits;
+use crate::sandbox::log_keeper::LogKeeper;
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::order::TurnOrder;
 use crate::sandbox::proxy::{Proxy, RunningEgress, RunningProxy};
@@ -77,6 +82,7 @@ pub struct Sandbox {
     public: Mutex<Public>,
     running_commands: RunningCommands,
     file_tools: FileTools,
+    log: LogKeeper,
     order: Arc<TurnOrder>,
     metrics: SandboxMetrics,
     staged_ahead: tokio::sync::Mutex<Option<StagedAhead>>,
@@ -111,6 +117,10 @@ struct Public {
     proxy: Option<Proxy>,
     egress: Option<Arc<EgressProxy>>,
     oom_kills: u64,
+    /// The limits of the instance that runs here.
+    limits: Option<SandboxLimits>,
+    /// The epochs of instances that went on exactly where the one before stood, for a larger disk.
+    joined_epochs: Option<RangeInclusive<Epoch>>,
     lacks_user_namespace: bool,
 }
 
@@ -173,6 +183,7 @@ pub struct RunningSandbox {
     pub(crate) _death_watch: DeathWatch,
     /// Keeps the checkpoints of `turn/idle.rs` going.
     pub(crate) _idle_checkpoints: DropGuard,
+    pub(crate) _log_keeper: AbortOnDropHandle<()>,
     /// Answers at E2B's port inside. None for a sandbox that is not of the E2B gateway.
     pub(crate) _envd_port: Option<AbortOnDropHandle<()>>,
     /// The record in its directory.
@@ -260,6 +271,8 @@ impl Sandbox {
                 proxy: None,
                 egress: None,
                 oom_kills: 0,
+                limits: None,
+                joined_epochs: None,
                 lacks_user_namespace: false,
             }),
             id,
@@ -267,6 +280,7 @@ impl Sandbox {
             dir,
             running_commands: RunningCommands::default(),
             file_tools: FileTools::default(),
+            log: LogKeeper::default(),
             order: TurnOrder::new(&config.answers),
             metrics: SandboxMetrics::default(),
             staged_ahead: tokio::sync::Mutex::default(),
@@ -329,12 +343,7 @@ impl Sandbox {
             oom_kills: p.oom_kills,
             memory_limit_raised: p.instance.is_some_and(|i| i.is_memory_limit_raised()),
             isolation: self.record.spec.isolation,
-            limits: SandboxLimits {
-                memory_bytes: self.record.spec.memory_bytes,
-                pids: self.record.spec.pids,
-                disk_bytes: self.record.spec.disk_bytes,
-                cpu_millis: self.record.spec.cpu_millis,
-            },
+            limits: p.limits.unwrap_or_else(|| self.limits()),
         }
     }
 
@@ -354,6 +363,7 @@ impl Sandbox {
         p.init = running.map(|r| r.init.clone());
         p.proxy = running.and_then(|r| Some(r.proxy.as_ref()?.proxy.clone()));
         p.egress = running.and_then(|r| Some(r.egress.as_ref()?.proxy.clone()));
+        p.limits = running.map(|r| read_limits(&r.local.spec));
         p.oom_kills = running.map_or(0, |r| r.local.oom_kills);
         p.lacks_user_namespace = running.is_some_and(|r| r.local.lacks_user_namespace);
     }

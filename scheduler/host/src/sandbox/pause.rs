@@ -62,7 +62,7 @@ impl Sandbox {
     }
 
     /// `change` also gets the newest turn. Fails if `epoch` is outdated.
-    async fn update_record(
+    pub(crate) async fn update_record(
         &self,
         store: &Store,
         epoch: Epoch,

@@ -7,6 +7,7 @@ use tidepool_proto::{ErrorKind, needs};
 use crate::backend::offer_files_only;
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
+use crate::sandbox::limits::raise_limits;
 use crate::sandbox::record::SandboxRecord;
 use crate::store::checkpoint_notes::CheckpointNotes;
 use crate::store::records::is_unsealed;
@@ -31,7 +32,7 @@ impl HostContext {
         needs::check_needs(names, &host, &features).map_err(HostError::invalid)
     }
 
-    /// Plans the restore of a checkpoint of the sandbox with `record`.
+    /// Plans the restore of a checkpoint of the sandbox with `record`, under the limits of that.
     ///
     /// # Errors
     /// Unavailable if its processes cannot run on this host. Invalid if the sandbox cannot.
@@ -61,6 +62,11 @@ impl HostContext {
         if is_old {
             // A store node could have written that specification, but not the record's.
             manifest.spec = self.store.seal_spec(&record.spec, &notes);
+        }
+        let mut spec = self.store.open_spec(&manifest)?;
+        if raise_limits(&mut spec, &record.spec) {
+            let stored_notes = self.store.open_notes(&manifest)?;
+            manifest.spec = self.store.seal_spec(&spec, &stored_notes);
         }
         if let Some(processes) = &manifest.processes {
             let backend = self.backends.choose(&record.spec)?;

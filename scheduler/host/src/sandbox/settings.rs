@@ -1,17 +1,20 @@
 //! The settings of a sandbox that any host or operator can change in the store, as this host has
 //! last read them. The registry and `pause.rs` report each reading.
 
-use tidepool_proto::api::Lifetime;
+use tidepool_proto::api::{Lifetime, SandboxLimits};
 use tidepool_proto::labels::Labels;
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 use tidepool_store_client::operator::retention::read_labels;
 
 use crate::sandbox::Sandbox;
+use crate::sandbox::limits::{read_limits, set_limits};
 use crate::sandbox::record::SandboxRecord;
 
 /// Each value comes with the store's counter at its reading, so that a late reading undoes nothing.
 pub(super) struct Settings {
     lifetime: (u64, Option<Lifetime>),
+    /// They are as new as `lifetime`.
+    limits: SandboxLimits,
     retention_labels: (u64, Labels),
 }
 
@@ -19,6 +22,7 @@ impl Settings {
     pub(super) fn new(record: &SandboxRecord) -> Self {
         Self {
             lifetime: (0, record.lifetime),
+            limits: read_limits(&record.spec),
             retention_labels: (0, Labels::new()),
         }
     }
@@ -28,9 +32,10 @@ impl Sandbox {
     /// Notes a version of its record.
     pub(crate) fn learn_record(&self, version: u64, record: &SandboxRecord) {
         self.sleep.learn(version, record.asleep_since_ms);
-        let known = &mut self.settings.lock().lifetime;
-        if known.0 <= version {
-            *known = (version, record.lifetime);
+        let mut known = self.settings.lock();
+        if known.lifetime.0 <= version {
+            known.lifetime = (version, record.lifetime);
+            known.limits = read_limits(&record.spec);
         }
     }
 
@@ -47,6 +52,18 @@ impl Sandbox {
 
     pub(crate) fn lifetime(&self) -> Option<Lifetime> {
         self.settings.lock().lifetime.1
+    }
+
+    /// Returns the limits of its next start. `Sandbox::record` may have those from before a resize.
+    pub(crate) fn limits(&self) -> SandboxLimits {
+        self.settings.lock().limits
+    }
+
+    /// Returns its record with its present limits.
+    pub(crate) fn resized_record(&self) -> SandboxRecord {
+        let mut record = self.record.clone();
+        set_limits(&mut record.spec, self.limits());
+        record
     }
 
     pub(crate) fn retention_labels(&self) -> Labels {

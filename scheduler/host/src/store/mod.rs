@@ -6,6 +6,7 @@ pub mod chunk_cache;
 mod heartbeat;
 pub mod history;
 pub(crate) mod journal;
+pub(crate) mod log_rows;
 pub(crate) mod output;
 pub(crate) mod records;
 mod remains;

@@ -56,6 +56,7 @@ impl Sandbox {
         command: FinishedCommand,
         boundary: Option<&Boundary>,
     ) -> Result<TurnInfo> {
+        let had_image = state.has_process_image();
         let mut ended = self.try_end_turn(host, state, &command, boundary).await;
         for _ in 0..SECOND_ATTEMPTS {
             let Some(obstacle) = find_obstacle(&ended, state) else {
@@ -81,6 +82,12 @@ impl Sandbox {
         }
         self.publish(state);
         if let Ok(turn) = &ended {
+            if state.has_process_image() || turn.evidence.lacks_processes().is_some() {
+                self.save_log_soon();
+            } else if had_image {
+                // The next restore starts a new init, which lacks the log of the ended processes.
+                self.save_log(host, state).await;
+            }
             slow_down_writer(host, turn.stats.sent_bytes).await;
         }
         ended.map_err(|e| self.explain_failure(state, e))

@@ -44,9 +44,16 @@ impl EndedCommand {
         told.await.map_err(HostError::caused_by)?
     }
 
-    async fn commit_and_tell(self, output: CommandOutput, tell: oneshot::Sender<Result<TurnInfo>>) {
-        let ended_at = Instant::now();
-        let mut guard = self.sandbox.begin_turn().await;
+    async fn commit_and_tell(
+        mut self,
+        output: CommandOutput,
+        tell: oneshot::Sender<Result<TurnInfo>>,
+    ) {
+        let (ended_at, sandbox) = (Instant::now(), self.sandbox.clone());
+        let mut guard = sandbox.begin_turn().await;
+        if let Some(next) = sandbox.find_successor(&self.copy, &guard) {
+            self.copy = next;
+        }
         let turn = self.commit_result(&mut guard, output).await;
         self.sandbox.metrics().count_delay(ended_at.elapsed());
         if !turn.as_ref().is_ok_and(|turn| turn.checkpoint_follows) {

@@ -351,7 +351,7 @@ impl Exec {
 
     /// Sends and keeps a job's output until the job ends.
     async fn follow_job(&self, copy: &SandboxCopy, mut job: Job) -> Result<CommandOutput> {
-        let since_ms = now_ms();
+        let (since_ms, mut copy) = (now_ms(), copy.clone());
         let every = self.request.checkpoint_every_ms.map(Duration::from_millis);
         let _checkpoints = begin_checkpoints(&self.host, &self.sandbox, every);
         self.set_control(&job);
@@ -398,14 +398,28 @@ impl Exec {
                 }
                 // The job goes on whatever becomes of a connection.
                 Some(JobEvent::Disconnected(_)) | None => {
-                    let attached = self.attach_again(copy, stdout.end(), stderr.end());
+                    self.switch_to_successor(&mut copy).await;
+                    let attached = self.attach_again(&copy, stdout.end(), stderr.end());
                     job = match attached.await {
-                        Err(_) if self.sandbox.has_ended(copy).await => {
-                            return Err(self.sandbox.explain_end(copy, since_ms));
+                        Err(_) if self.sandbox.has_ended(&copy).await => {
+                            return Err(self.sandbox.explain_end(&copy, since_ms));
                         }
                         attached => attached?,
                     };
                 }
+            }
+        }
+    }
+
+    /// Follows the job into the instance that a resize has started on a larger disk.
+    async fn switch_to_successor(&self, copy: &mut SandboxCopy) {
+        if self.sandbox.may_have_successor(copy) {
+            let mut state = self.sandbox.lock_turn_state().await;
+            if let Some(next) = self.sandbox.find_successor(copy, &state)
+                && let Some(running) = &mut state.running
+            {
+                *copy = next;
+                (running.jobs).insert(self.request.key.clone(), self.derive_resume_key());
             }
         }
     }

@@ -1,0 +1,135 @@
+//! Copies the log of a sandbox's init to the store, where it outlasts the processes. Turns and the
+//! ends of instances call this. See `docs/design/97-logs-and-resizing.md`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use tidepool_proto::api::SandboxState;
+use tidepool_proto::{Epoch, ErrorReason};
+use tidepool_runtime::{ErrorKind as InitErrorKind, LogPiece, SandboxError};
+use tokio::sync::{Mutex, Notify};
+
+use crate::context::HostContext;
+use crate::error::{HostError, Result};
+use crate::key::FILE_JOB_PREFIX;
+use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
+use crate::store::log_rows::Segment;
+
+/// Turns within this time share one save.
+const SAVE_DELAY: Duration = Duration::from_secs(1);
+/// Neither init nor the store may hold up a turn or a stop for longer.
+const STEP_TIME: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(super) struct LogKeeper {
+    /// The newest segment, as this host has read or written it in that epoch.
+    newest: Mutex<Option<(Epoch, Segment)>>,
+    /// The store has all pieces up to this time.
+    saved_us: AtomicU64,
+    due: Notify,
+}
+
+/// Saves the log soon after each request for that, until the task is aborted.
+pub(crate) async fn keep_saving_log(host: Arc<HostContext>, sandbox: Arc<Sandbox>) {
+    loop {
+        sandbox.log.due.notified().await;
+        tokio::time::sleep(SAVE_DELAY).await;
+        // The lock keeps the connection to init out of a dump. The write needs none.
+        let state = sandbox.lock_turn_state().await;
+        let (epoch, pieces) = (state.epoch, sandbox.fetch_unsaved(&host, &state).await);
+        drop(state);
+        sandbox.save_pieces(&host, epoch, pieces).await;
+    }
+}
+
+impl Sandbox {
+    pub(crate) fn save_log_soon(&self) {
+        self.log.due.notify_one();
+    }
+
+    /// Saves the log of an instance that is not frozen. A failure loses only lines of the log.
+    pub(crate) async fn save_log(&self, host: &HostContext, state: &TurnState) {
+        let pieces = self.fetch_unsaved(host, state).await;
+        self.save_pieces(host, state.epoch, pieces).await;
+    }
+
+    /// Returns the instance if its init can answer.
+    pub(crate) fn find_thawed<'a>(&self, state: &'a TurnState) -> Option<&'a RunningSandbox> {
+        let is_thawed = self.state() == SandboxState::Running;
+        state.running.as_ref().filter(|_| is_thawed)
+    }
+
+    /// Reads init's log after a time. Returns `None` for an init of a release without a log.
+    pub(crate) async fn read_init_log(
+        &self,
+        host: &HostContext,
+        running: &RunningSandbox,
+        after_us: u64,
+    ) -> Result<Option<Vec<LogPiece>>> {
+        if running.local.lacks_user_namespace {
+            return Ok(None);
+        }
+        // The init of a fork also has the log of its parent.
+        let fork_us = (self.record.forked_from).map_or(0, |_| self.record.created_ms * 1000);
+        let read = running.init.read_log(after_us.max(fork_us));
+        let read = tokio::select! {
+            read = tokio::time::timeout(STEP_TIME, read) => read.ok(),
+            _ = host.wait_for_lost_lease() => None,
+        };
+        let silent = || HostError::unavailable(ErrorReason::Interrupted, "its init did not answer");
+        let mut pieces = match read.ok_or_else(silent)? {
+            Err(SandboxError::Refused {
+                kind: InitErrorKind::Invalid,
+                ..
+            }) => return Ok(None),
+            pieces => pieces?,
+        };
+        // A hook is no command, but a server that it starts belongs in the log.
+        pieces.retain(|piece| piece.offset.is_none() || !piece.job.starts_with(FILE_JOB_PREFIX));
+        Ok(Some(pieces))
+    }
+
+    async fn fetch_unsaved(&self, host: &HostContext, state: &TurnState) -> Vec<LogPiece> {
+        let Some(running) = self.find_thawed(state) else {
+            return Vec::new();
+        };
+        let saved_us = self.log.saved_us.load(Relaxed);
+        let read = self.read_init_log(host, running, saved_us).await;
+        let read = read.inspect_err(|error| {
+            tracing::debug!(sandbox = %self.record.name, %error, "cannot read a log");
+        });
+        read.ok().flatten().unwrap_or_default()
+    }
+
+    async fn save_pieces(&self, host: &HostContext, epoch: Epoch, pieces: Vec<LogPiece>) {
+        if pieces.is_empty() {
+            return;
+        }
+        let save = async {
+            let mut known = self.log.newest.lock().await;
+            // Taken out, so that the next save asks the store if this one fails halfway.
+            let mut newest = match known.take() {
+                Some((of, newest)) if of == epoch => newest,
+                _ => host.store.read_newest_segment(self.id).await?,
+            };
+            for segment in newest.append(pieces) {
+                host.store.save_segment((self.id, epoch), &segment).await?;
+            }
+            self.log.saved_us.store(newest.last_us(), Relaxed);
+            *known = Some((epoch, newest));
+            Ok::<_, HostError>(())
+        };
+        let saved = tokio::time::timeout(STEP_TIME, save).await;
+        if !matches!(saved, Ok(Ok(()))) {
+            tracing::info!(sandbox = %self.record.name, ?saved, "cannot save a log");
+        }
+    }
+
+    /// Frees the memory of the newest segment, once the sandbox has left this host.
+    pub(crate) fn forget_log_segment(&self) {
+        if let Ok(mut known) = self.log.newest.try_lock() {
+            *known = None;
+        }
+    }
+}

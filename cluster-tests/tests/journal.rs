@@ -24,12 +24,12 @@ fn assert_refused(output: &CommandOutput, key: &str) {
     assert!(output.stderr.contains(&message), "{output:?}");
 }
 
-/// Starts a command and waits until the sandbox has a process besides init.
+/// Starts a command and waits until the sandbox has a process besides init and its parent.
 fn start(host: &TestHost, id: &str, key: &str, script: &str) -> Child {
     let mut command = host.command(exec_args(key, script));
     let child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
     let child = child.expect("the command line runs");
-    wait_until("the command runs", || host.processes(id).len() > 1);
+    wait_until("the command runs", || host.processes(id).len() > 2);
     child
 }
 

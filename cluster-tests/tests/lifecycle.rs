@@ -20,8 +20,9 @@ fn start(host: &TestHost, key: &str, script: &str, processes: usize) -> Child {
         .stderr(Stdio::piped())
         .spawn()
         .expect("the command line runs");
-    // `>` because the list also holds init.
-    wait_until("the command runs", || host.processes(&id).len() > processes);
+    // The list also holds init and the command's parent.
+    let runs = || host.processes(&id).len() >= processes + 2;
+    wait_until("the command runs", runs);
     child
 }
 

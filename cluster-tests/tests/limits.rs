@@ -4,6 +4,7 @@
 
 mod computing;
 mod host_disk;
+mod resizing;
 mod restores;
 mod retention;
 

@@ -396,9 +396,9 @@ fn client_that_dies_during_its_input_does_not_block_the_sandbox() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    // Init is the first process, the command the second.
+    // The other two processes are init and the command's parent.
     let id = id_of(&host.cli(["sandbox", "show", "a"]).json());
-    wait_until("the command runs", || host.processes(&id).len() >= 2);
+    wait_until("the command runs", || host.processes(&id).len() >= 3);
     child.kill().unwrap();
     child.wait().unwrap();
     let after = host.exec("a", "echo fine");

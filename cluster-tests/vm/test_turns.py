@@ -1,3 +1,4 @@
+import base64
 import contextlib
 import itertools
 import os
@@ -53,6 +54,9 @@ def test_microvm_goes_on_at_another_host_with_its_files_processes_and_kernel_sta
     assert run(host, "c", "uname -r; cat /root/note").split() == [os.uname().release, "one", "two"]
     with refused("--mount"):
         host.cli("sandbox create d root --mount /tmp:/mnt")
+    with refused("a cannot be resized: it is a microVM"):
+        host.cli("sandbox resize a --memory 2G")
+    assert base64.b64decode(host.cli("logs a --tail 1")["data"]).strip() == b"2"
 
 
 @long

@@ -154,6 +154,9 @@ impl World {
         Kind::RunsUnasked.unless(shown.state == wanted, || {
             format!("{name} runs, and should be {wanted:?}")
         })?;
+        Kind::WrongState.unless(sandbox.has_limits(shown.limits), || {
+            format!("{name} has {:?} after {:?}", shown.limits, sandbox.resized)
+        })?;
         Ok(shown)
     }
 

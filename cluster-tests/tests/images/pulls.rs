@@ -8,7 +8,9 @@ use tidepool_cluster_tests::output::{EXIT_INVALID, EXIT_NOT_FOUND, stdout_of};
 use tidepool_cluster_tests::registry::{
     Fault, LOGIN, Registry, build_base, build_layer, compute_digest, run_script,
 };
-use tidepool_cluster_tests::{CommandOutput, StoreProcess, TestHost, issue_certificate};
+use tidepool_cluster_tests::{
+    CommandOutput, StoreProcess, TestHost, issue_certificate, wait_until,
+};
 
 const PRINT_VERSION: &str = "read -r version </version; echo $version";
 
@@ -250,7 +252,7 @@ fn user_workdir_and_entrypoint_of_an_image_apply() {
     let mut host = prepare_host(&[&registry.addr]);
     host.start();
     let top = build_layer("mkdir -m 777 out; mkfifo -m 666 never");
-    let script = "echo $0 $HOME $PWD $A >/out/said; [ $0 = once ] || read -r _ </never";
+    let script = "echo $0 $HOME $PWD $A >/out/said; echo up; [ $0 = once ] || read -r _ </never";
     let config = json!({
         "User": "app", "WorkingDir": "/srv/app", "Env": ["A=b"],
         "Entrypoint": ["sh", "-c", script], "Cmd": ["default"],
@@ -271,7 +273,10 @@ fn user_workdir_and_entrypoint_of_an_image_apply() {
         stdout_of(&host.exec("a", look)),
         "default / /srv/app b\napp\n"
     );
+    let read_log = || crate::logs::read_log(&host, "a --key entrypoint");
+    wait_until("the entrypoint prints", || !read_log().is_empty());
     run(&host, "command kill a entrypoint").json();
+    assert!(read_log().ends_with("up\n"), "{}", read_log());
 
     run(
         &host,

@@ -8,6 +8,7 @@ mod healing;
 mod library;
 mod microvm;
 mod needs;
+mod old_init;
 mod operator;
 mod rolling;
 mod rows;

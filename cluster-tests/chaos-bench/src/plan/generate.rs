@@ -204,8 +204,26 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
     }
     if version >= Version::V0_5 {
         add_placement(&mut script, seed);
+        add_resizes_and_logs(&mut script.steps, seed);
     }
     script
+}
+
+fn add_resizes_and_logs(steps: &mut Vec<Step>, seed: u64) {
+    let random = &mut Random::new(seed.rotate_left(20) ^ 97);
+    for step in std::mem::take(steps) {
+        steps.push(step);
+        let is_fault = matches!(step.operation, Operation::Fault(_));
+        for operation in [Operation::Resize, Operation::ReadLog] {
+            if random.one_in(if is_fault { 6 } else { 80 }) {
+                steps.push(Step {
+                    operation,
+                    seed: random.number() as u32,
+                    ..step
+                });
+            }
+        }
+    }
 }
 
 /// Each second cluster gets so little memory that guests can overfill a host.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidepool_proto::api::{ExecRequest, SandboxState, TurnInfo};
+use tidepool_proto::api::{ExecRequest, ResizeSandbox, SandboxLimits, SandboxState, TurnInfo};
 use tidepool_proto::{CheckpointId, TurnNo};
 
 use super::script::Action;
@@ -135,6 +135,8 @@ pub(crate) struct Sandbox {
     pub(crate) kept: BTreeSet<CheckpointId>,
     /// The last command, and its output.
     pub(crate) last_command: Option<(ExecRequest, String)>,
+    /// The limits of the last acknowledged resize.
+    pub(crate) resized: ResizeSandbox,
 }
 
 impl Sandbox {
@@ -148,6 +150,7 @@ impl Sandbox {
             checkpoints: BTreeSet::new(),
             kept: BTreeSet::new(),
             last_command: None,
+            resized: ResizeSandbox::default(),
         };
         sandbox.state = sandbox.predict_checkpoint();
         sandbox.history.insert(TurnNo(1), sandbox.state.clone());
@@ -160,6 +163,14 @@ impl Sandbox {
             may_lack_ignored: self.has_option("--ignore"),
             ..self.state.clone()
         }
+    }
+
+    pub(crate) fn has_limits(&self, found: SandboxLimits) -> bool {
+        let wanted = self.resized;
+        found.memory_bytes >= wanted.memory_bytes
+            && found.pids >= wanted.pids
+            && found.disk_bytes >= wanted.disk_bytes
+            && found.cpu_millis >= wanted.cpu_millis
     }
 
     pub(crate) fn has_option(&self, name: &str) -> bool {

@@ -84,6 +84,9 @@ pub(crate) enum Operation {
     Sleep,
     /// Renews a labelled sandbox for a while, and lets it and its fork expire.
     Expire,
+    /// Raises limits of a sandbox, which must keep them from then on.
+    Resize,
+    ReadLog,
     VisitAsTeam,
     /// Revokes a team's token after a backup, and restores that backup.
     RevokeAfterBackup,

@@ -131,7 +131,10 @@ fn model_fork(parent: &Sandbox, request: ForkRequest, state: State) -> Sandbox {
     } else {
         state
     };
-    Sandbox::new(request.name, parent.options.clone(), state)
+    Sandbox {
+        resized: parent.resized,
+        ..Sandbox::new(request.name, parent.options.clone(), state)
+    }
 }
 
 /// Lets a fork and its parent each change a file, merges the fork, and forgets it.

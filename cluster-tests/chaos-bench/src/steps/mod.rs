@@ -8,7 +8,9 @@ pub(crate) mod hosts;
 mod images;
 mod life;
 mod lifetimes;
+mod logs;
 mod placement;
+mod resize;
 mod secret;
 pub(crate) mod store;
 mod teams;
@@ -102,6 +104,8 @@ fn applies(world: &World, step: Step) -> bool {
         | Operation::Merge => runs,
         Operation::Transact | Operation::RevokeRules => runs && sandbox.has_option("--writes"),
         Operation::Replay => runs && sandbox.last_command.is_some(),
+        Operation::ReadLog => !world.setup.is_mixed && sandbox.last_command.is_some(),
+        Operation::Resize => !world.setup.is_mixed && !sandbox.has_option("--isolation=vm"),
         Operation::Wake => !runs,
         Operation::Stop => sandbox.phase != Dead,
         Operation::Rollback => sandbox.phase != Paused,
@@ -138,6 +142,8 @@ fn dispatch(
         Operation::Restore => lend(world, place, life::restore_sandbox),
         Operation::Sleep => lend(world, place, life::sleep_and_wake),
         Operation::Expire => lifetimes::let_expire(world),
+        Operation::Resize => lend(world, place, resize::resize_sandbox),
+        Operation::ReadLog => lend(world, place, logs::read_last_output),
         Operation::VisitAsTeam => teams::visit_as_team(world),
         Operation::RevokeAfterBackup => teams::revoke_after_backup(world),
         Operation::VisitByE2b => e2b::visit_by_e2b(world),

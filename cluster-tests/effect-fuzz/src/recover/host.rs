@@ -290,8 +290,9 @@ fn find_init(id: &str) -> Option<u32> {
 /// Returns whether this is the first process of a sandbox, and lives.
 fn is_init(pid: u32, id: &str) -> bool {
     let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let is_init = command.starts_with(b"/.tidepool/init\0") && !command.ends_with(b"\0parent\0");
     // The cgroup of a sandbox is named after it.
-    (command.starts_with(b"/.tidepool/init\0") || (!command.is_empty() && is_qemu(&pid)))
+    (is_init || (!command.is_empty() && is_qemu(&pid)))
         && fs::read_to_string(format!("/proc/{pid}/cgroup"))
             .is_ok_and(|cgroups| cgroups.contains(&format!("/{id}-")))
 }

@@ -34,7 +34,7 @@ RECORD_FIELD = "criu_timeout"
 # The names of `tidepool_runtime` that hold for every back end.
 SHARED = re.compile(
     r"Sandbox(Spec|Name|Error|Freezer)|HostMount|Network|Total(Limits|Memory)|Shortcuts?"
-    r"|InitClient|INIT_PORT|Key|Job\w*|LogPiece|Finished|ExitStatus|ErrorKind|SignalScope"
+    r"|InitClient|INIT_PORT\w*|Key|Job\w*|LogPiece|Finished|ExitStatus|ErrorKind|SignalScope"
     r"|find_refusal_reason|NetworkProblem|LinkRange|Router|NameAnswer|Traffic|join_helper_cgroup"
     r"|list_search_domains|BoundDir"
 )

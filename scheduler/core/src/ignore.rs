@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 
 use ::ignore::gitignore::{Gitignore, GitignoreBuilder};
 
+use crate::groups::volumes::VOLUMES_DIR;
+
 /// The most lines of one set of rules.
 pub const MAX_LINES: usize = 256;
 /// The longest line, in bytes.
@@ -19,6 +21,8 @@ pub struct IgnoreRules {
     rules: Option<Gitignore>,
     /// Nothing in these directories is ignored. They are relative to the root.
     exempt: Vec<PathBuf>,
+    /// Paths begin with the directory of a service.
+    is_of_group: bool,
 }
 
 impl IgnoreRules {
@@ -48,12 +52,18 @@ impl IgnoreRules {
         Ok(Self {
             rules: (rules.num_ignores() > 0).then_some(rules),
             exempt: Vec::new(),
+            is_of_group: false,
         })
     }
 
     /// Lets no rule apply at or below this absolute path.
     pub fn exempt_dir(&mut self, path: &str) {
         self.exempt.push(path.trim_start_matches('/').into());
+    }
+
+    /// Makes the rules apply to the root of each service of a group, and to none of its volumes.
+    pub fn apply_to_services(&mut self) {
+        self.is_of_group = true;
     }
 
     pub fn is_empty(&self) -> bool {
@@ -66,7 +76,11 @@ impl IgnoreRules {
         let (Some(rules), Ok(path)) = (&self.rules, std::str::from_utf8(path)) else {
             return false;
         };
-        let path = Path::new(path);
+        let path = Path::new(match path.split_once('/') {
+            _ if !self.is_of_group => path,
+            Some((top, rest)) if top != VOLUMES_DIR => rest,
+            _ => return false,
+        });
         !path.has_root()
             && !path.as_os_str().is_empty()
             && !self.exempt.iter().any(|dir| path.starts_with(dir))
@@ -104,6 +118,11 @@ mod tests {
             assert_eq!(rules.ignores(path.as_bytes(), dir), ignored, "{path}");
         }
         assert!(!rules.ignores(b"tmp/\xff.pyc", false));
+        let mut rules = rules;
+        rules.apply_to_services();
+        let paths = ["app/tmp/x", "tmp/x", ".volumes/tmp/x"];
+        let ignored = paths.map(|path| rules.ignores(path.as_bytes(), false));
+        assert_eq!(ignored, [true, false, false]);
     }
 
     #[test]

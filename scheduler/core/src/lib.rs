@@ -7,7 +7,7 @@
 //!   worth a checkpoint), [`turn`] (the order of captures and answers in a sandbox), [`journal`]
 //!   (which answers to replay), [`engine`] (the order of captures on a host), [`agents`],
 //!   [`life_cycle`] (the phases of a sandbox on a host), [`quotas`] (those of teams), [`idleness`],
-//!   [`expiry`] (times to live).
+//!   [`expiry`] (times to live), [`groups`] (the layout of a group of containers).
 //! - Algorithms: [`diff`] (two trees), [`changes`] (two checkpoints with their images),
 //!   [`patch_paths`] (the same, as git sees them), [`merge`] (three), [`pages`] (memory images) and
 //!   [`rechunking`] (changed files) over [`chunking`].
@@ -42,6 +42,7 @@ pub mod chunking;
 pub mod diff;
 pub mod engine;
 pub mod expiry;
+pub mod groups;
 pub mod idleness;
 pub mod ignore;
 pub mod journal;

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use tidepool_proto::recipe::{MAX_SEGMENTS, Recipe, Segment};
-use tidepool_proto::tree::{Kind, Meta};
+use tidepool_proto::tree::{Kind, Meta, TreeNode};
 use tidepool_proto::{ChunkName, DomainKey, TreeId};
 use tidepool_scheduler_core::chunking::{ChunkingError, build_content};
 use tidepool_scheduler_core::pages::{PackContents, PackStats, PageIndex, PagePacker};
@@ -32,6 +32,8 @@ use crate::sys;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CapturedDump {
     pub tree: TreeId,
+    /// The node that `tree` names.
+    pub root: TreeNode,
     /// Logical bytes of all image files.
     pub bytes: u64,
     pub files: u64,
@@ -84,6 +86,7 @@ pub fn capture_partial_dump(
     let captured = encode_tree(&mut ctx, index, None)?;
     Ok(CapturedDump {
         tree: captured.tree,
+        root: captured.index.root_node(),
         bytes: captured.bytes,
         files: captured.files,
         read_bytes: captured.read_bytes,

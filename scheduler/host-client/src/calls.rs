@@ -14,6 +14,7 @@ use tidepool_proto::api::egress::*;
 use tidepool_proto::api::egress_change::EgressChange;
 use tidepool_proto::api::events::{EventLine, EventPage, EventRange, FollowEvents};
 use tidepool_proto::api::files::{ChangeFiles, FileEvent, FileInfo, FileQuery};
+use tidepool_proto::api::groups::{ServiceQuery, ServiceStatus};
 use tidepool_proto::api::health::Health;
 use tidepool_proto::api::logs::{LogPage, LogQuery};
 use tidepool_proto::api::overview::*;
@@ -148,6 +149,7 @@ pub fn renew_sandbox(sandbox: &str, request: &RenewSandbox) -> Call<Renewal> {
 pub fn create_sandbox(request: &CreateSandbox) -> Call<SandboxInfo> {
     // At the plain route, a host before 0.4 would create the sandbox without its needs.
     let route: &[&str] = if request.needs.is_empty()
+        && request.group.is_none()
         && request.egress.is_none()
         && request.sleep_after_s.is_none()
         && request.isolation.is_none()
@@ -415,7 +417,8 @@ pub fn read_compose(request: &ReadCompose) -> Call<ComposeReading> {
 // Commands
 
 pub fn run_exec(sandbox: &str, request: &ExecRequest) -> Call<Events<ExecEvent>> {
-    post(&["sandboxes", sandbox, "exec"]).json(request).events()
+    let route = post_action(sandbox, "exec", request.service.is_some());
+    route.json(request).events()
 }
 
 pub fn list_execs(sandbox: &str) -> Call<Vec<ExecInfo>> {
@@ -492,7 +495,29 @@ pub fn change_files(sandbox: &str, request: &ChangeFiles) -> Call<Option<FileInf
 }
 
 pub fn open_port(sandbox: &str, port: u16) -> Call<Tunnel> {
-    get(&["sandboxes", sandbox, "ports", &port.to_string()]).tunnel()
+    open_port_of(sandbox, None, port)
+}
+
+/// As [`open_port`], in a service of a group.
+pub fn open_port_of(sandbox: &str, service: Option<&str>, port: u16) -> Call<Tunnel> {
+    let service = service.map(String::from);
+    get(&["sandboxes", sandbox, "ports", &port.to_string()])
+        .query(&ServiceQuery { service })
+        .tunnel()
+}
+
+// Services of groups
+
+pub fn list_services(sandbox: &str) -> Call<Vec<ServiceStatus>> {
+    get(&["sandboxes", sandbox, "services"]).document()
+}
+
+pub fn stop_service(sandbox: &str, service: &str) -> Call<ServiceStatus> {
+    post(&["sandboxes", sandbox, "services", service, "stop"]).document()
+}
+
+pub fn start_service(sandbox: &str, service: &str) -> Call<ServiceStatus> {
+    post(&["sandboxes", sandbox, "services", service, "start"]).document()
 }
 
 // Turns and checkpoints

@@ -29,6 +29,8 @@ pub(crate) enum Obstacle {
     DiskFull,
     /// A collection has deleted uploaded chunks before their commit.
     Collected,
+    /// A member of a group has written to a volume after another one was dumped.
+    Disturbed,
 }
 
 impl Display for HostError {

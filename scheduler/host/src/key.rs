@@ -7,6 +7,9 @@ use crate::error::{HostError, Result};
 /// The start of the ids of file jobs and hooks. No command may have such a key.
 pub(crate) const FILE_JOB_PREFIX: &str = "(file-job)";
 
+/// The id of the job that runs the program of a service. No command can have it.
+pub(crate) const SERVICE_JOB: &str = "(file-job).service";
+
 /// Refuses a text that cannot be an idempotency key.
 pub(crate) fn check_key(key: &str) -> Result<()> {
     if key.starts_with(FILE_JOB_PREFIX) {

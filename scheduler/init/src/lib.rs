@@ -19,6 +19,9 @@ pub const PROTOCOL_VERSION: u8 = 2;
 pub const OLDEST_PROTOCOL_VERSION: u8 = 1;
 /// The port of init on 127.0.0.1 inside the sandbox.
 pub const PORT: u16 = 7421;
+/// If init starts with this variable, it listens on that port. Services of a group may share a
+/// loopback.
+pub const PORT_VARIABLE: &str = "TIDEPOOL_INIT_PORT";
 /// If init starts with this variable, its standard output is the socket on which it listens. In a
 /// microVM, that socket lies in a network namespace that the sandbox's firewall does not reach.
 pub const LISTENER_VARIABLE: &str = "TIDEPOOL_LISTENS_ON_STDOUT";

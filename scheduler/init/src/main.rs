@@ -8,7 +8,7 @@
 //! a peer with the key is obeyed.
 //!
 //! As a job, the same program is the tool for file requests: see [`files`] and [`ssh`]. It is also
-//! the [`parent`] of every other job.
+//! the [`parent`] of every other job, and looks after the program of a [`service`].
 
 mod connection;
 mod files;
@@ -18,6 +18,7 @@ mod log;
 mod output_buffer;
 mod parent;
 mod server;
+mod service;
 mod spawn;
 mod ssh;
 mod sys;
@@ -29,7 +30,7 @@ use std::os::fd::AsFd;
 use std::process::ExitCode;
 use tidepool_init::message::Setup;
 use tidepool_init::wire::Message;
-use tidepool_init::{LISTENER_VARIABLE, PORT};
+use tidepool_init::{LISTENER_VARIABLE, PORT, PORT_VARIABLE};
 
 const EXIT_BAD_SETUP: u8 = 64;
 const EXIT_CANNOT_DETACH_STDIO: u8 = 65;
@@ -43,6 +44,10 @@ fn main() -> ExitCode {
             return ssh::run(&arguments).unwrap_or_else(|| files::run(&arguments));
         }
         Some("parent") => parent::run(),
+        Some("supervise") => {
+            return service::supervise(&Vec::from_iter(std::env::args_os().skip(2)));
+        }
+        Some("end-all") => return service::end_all(),
         _ => {}
     }
     // The host discards standard error, so each failure has its own exit code. The host does not
@@ -78,7 +83,11 @@ fn main() -> ExitCode {
 fn open_listener() -> io::Result<TcpListener> {
     let listener = match std::env::var_os(LISTENER_VARIABLE) {
         Some(_) => io::stdout().as_fd().try_clone_to_owned()?.into(),
-        None => TcpListener::bind((Ipv4Addr::LOCALHOST, PORT))?,
+        None => {
+            let port = std::env::var(PORT_VARIABLE).ok();
+            let port = port.and_then(|port| port.parse().ok());
+            TcpListener::bind((Ipv4Addr::LOCALHOST, port.unwrap_or(PORT)))?
+        }
     };
     listener.set_nonblocking(true).map(|()| listener)
 }

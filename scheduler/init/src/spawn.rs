@@ -267,7 +267,9 @@ pub(crate) fn spawn(request: &SpawnRequest, defaults: &Defaults) -> Result<Spawn
         start_report: report,
     };
     let pid = sys::fork().map_err(|e| Refusal::failed(format!("cannot fork: {e}")))?;
-    let is_own_program = program == OWN_PATH.to_bytes();
+    // The supervisor of a service has the output of that service.
+    let supervises = request.argv.get(1).is_some_and(|word| word == b"supervise");
+    let is_own_program = program == OWN_PATH.to_bytes() && !supervises;
     if pid == 0 {
         if !is_own_program && parent::fork_job() {
             send_report(&plan, PID_MARK, std::process::id() as i32);

@@ -8,9 +8,12 @@ use crate::program_paths::find_program;
 use crate::shortcuts::Shortcuts;
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 use tidepool_proto::api::Isolation;
+use tidepool_proto::api::groups::{MAX_SERVICES, TmpfsMount};
+use tidepool_scheduler_core::groups::GroupSpec;
 
 const MAX_ENV_BYTES: usize = 32 * 1024;
 const MAX_ENV_VARS: usize = 1024;
@@ -230,9 +233,39 @@ pub struct SandboxSpec {
     /// The digest of its init program ([`crate::Resources::init_digest`]); if absent, this host's
     /// own. A restore needs the program that the sandbox was created with.
     pub init: Option<String>,
+    /// Set for a group. Its limits of memory, processes and CPU time are those of all services.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group: Option<Box<GroupSpec>>,
+    /// Set for the container of a service. It follows from the group, and so is not stored.
+    #[serde(skip)]
+    pub member: Option<Box<MemberSetup>>,
+}
+
+/// The ports of the inits of a group, one for each position. Services may share a loopback.
+pub const INIT_PORTS_OF_GROUP: Range<u16> = 7430..7430 + MAX_SERVICES as u16;
+
+/// The settings that only the container of a service has.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberSetup {
+    pub claim: SandboxName,
+    pub position: usize,
+    /// The position of the service that owns its network namespace.
+    pub network: usize,
+    /// Its first `/etc/hosts`.
+    pub hosts: String,
+    pub shm_bytes: Option<u64>,
+    pub tmpfs: Vec<TmpfsMount>,
 }
 
 impl SandboxSpec {
+    /// Returns the highest memory limit of one of its containers.
+    pub fn find_highest_memory_limit(&self) -> Option<u64> {
+        match &self.group {
+            Some(plan) => plan.services().iter().filter_map(|s| s.memory_bytes).max(),
+            None => self.memory_bytes,
+        }
+    }
+
     pub(crate) fn hostname_or<'a>(&'a self, name: &'a SandboxName) -> &'a str {
         if self.hostname.is_empty() {
             name.as_str()
@@ -349,6 +382,9 @@ impl SandboxSpec {
     }
 
     fn validate_vm(&self) -> Result<()> {
+        if self.group.is_some() {
+            return invalid("a group cannot run in a microVM; its services are containers");
+        }
         if !self.bound_dirs.is_empty() {
             return invalid(
                 "a microVM cannot have --volume or --mount-image; use `tidepool cp` instead",

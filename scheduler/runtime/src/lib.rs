@@ -82,7 +82,8 @@ pub use checkpoint::use_wait_reader;
 pub use checkpoint::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};
 pub use checkpoint::{LazyPlan, LazyRestore, PageServerState, StoredImages};
 pub use config::{
-    BoundDir, HostMount, Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits,
+    BoundDir, HostMount, INIT_PORTS_OF_GROUP, Layers, MemberSetup, Network, RuntimeConfig,
+    SandboxName, SandboxSpec, TotalLimits,
 };
 pub use container::builds::{MemoryMount, MemorySource};
 pub use container::call_watch::CallWatch;

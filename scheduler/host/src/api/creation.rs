@@ -21,7 +21,7 @@ use crate::cluster::search::{Search, ask_chosen};
 use crate::error::Result;
 use crate::host::Host;
 use crate::key::checked_key;
-use crate::operations::create;
+use crate::operations::{create, groups};
 use crate::progress::Reporter;
 use crate::sandbox::shorten;
 
@@ -72,6 +72,7 @@ impl Creation {
     /// No further try begins once the client has left.
     async fn create_anywhere(mut self, client_left: &CancellationToken) -> Result<SandboxInfo> {
         create::check_sandbox_name(&self.request.name)?;
+        groups::plan::check_request(&self.request)?;
         let host = self.host.clone();
         let mut search = Search::for_creation(&host, &mut self.request).await?;
         loop {
@@ -102,7 +103,10 @@ impl Creation {
     async fn create_there(&mut self, target: &Placement, why: &str) -> Result<SandboxInfo> {
         let (images, request) = (&self.host.images, &self.request);
         // The other host may lack this one's registries and accounts.
-        let mut names = vec![&request.image];
+        let mut names = match &request.group {
+            Some(group) => Vec::from_iter(group.services.iter().map(|service| &service.image)),
+            None => vec![&request.image],
+        };
         names.extend(request.image_mounts.iter().map(|mount| &mount.image));
         for name in names {
             if images.find_image(name).await.is_err() {

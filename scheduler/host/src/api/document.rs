@@ -111,7 +111,10 @@ fn describe_parameter(name: &str) -> Value {
         "volume" => ("The name of a volume.", text),
         "team" => ("The name of a team.", text),
         "token" => ("The id of a token.", text),
-        "service" => ("The name of a model service, such as `anthropic`.", text),
+        "service" => (
+            "A service of the group, or a model service such as `anthropic`.",
+            text,
+        ),
         "path" => ("The path at the service. It may have slashes.", text),
         "port" => ("A TCP port.", number(u16::MAX.into())),
         "turn" => ("The number of a turn.", number(i64::MAX as u64)),

@@ -9,10 +9,11 @@ use axum::extract::{Path, Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tidepool_proto::api::files::{ChangeFiles, FileEvent, FileInfo, FileQuery};
+use tidepool_proto::api::groups::ServiceQuery;
 use tidepool_proto::api::{
     EmptyResult, JobInfo, Resize, SandboxState, SandboxUsage, SendInput, StopQuery,
 };
-use tidepool_runtime::INIT_PORT;
+use tidepool_runtime::{INIT_PORT, INIT_PORTS_OF_GROUP};
 use tidepool_scheduler_core::agents::PROXY_PORT;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -24,6 +25,7 @@ use crate::host::Host;
 use crate::operations::files::Files;
 use crate::operations::{background, lifecycle};
 use crate::sandbox::file_job::FileResult;
+use crate::sandbox::members::find_member;
 
 type WithHost = State<Arc<Host>>;
 
@@ -39,6 +41,7 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(list_jobs))
         .routes(routes!(send_input))
         .routes(routes!(resize_terminal))
+        .merge(super::services::list_routes())
 }
 
 /// The routes that wake no sandbox.
@@ -46,6 +49,11 @@ pub(super) fn list_quiet_routes() -> OpenApiRouter<Arc<Host>> {
     OpenApiRouter::new()
         .routes(routes!(read_usage))
         .routes(routes!(stop_sandbox))
+}
+
+fn find_files(host: Arc<Host>, name: &str, query: &FileQuery) -> Result<Files> {
+    let (user, service) = (query.user.clone(), query.service.as_deref());
+    Files::new(host, name, user, query.as_root, service)
 }
 
 /// Runs a file request in a task of its own, so that a client that leaves cuts no turn short.
@@ -71,7 +79,7 @@ async fn read_file(
     Path(name): Path<String>,
     Query(query): Query<FileQuery>,
 ) -> Result<Response> {
-    let files = Files::new(host, &name, query.user.clone(), query.as_root)?;
+    let files = find_files(host, &name, &query)?;
     answer_files(async move {
         Ok((
             [(header::CONTENT_TYPE, BYTES)],
@@ -91,7 +99,7 @@ async fn describe_path(
     Path(name): Path<String>,
     Query(query): Query<FileQuery>,
 ) -> Result<Response> {
-    let files = Files::new(host, &name, query.user.clone(), query.as_root)?;
+    let files = find_files(host, &name, &query)?;
     answer_files(async move { files.describe_path(&query.path).await.map(Json) }).await
 }
 
@@ -105,7 +113,7 @@ async fn list_dir(
     Path(name): Path<String>,
     Query(query): Query<FileQuery>,
 ) -> Result<Response> {
-    let files = Files::new(host, &name, query.user.clone(), query.as_root)?;
+    let files = find_files(host, &name, &query)?;
     answer_files(async move { files.list_dir(&query).await.map(Json) }).await
 }
 
@@ -121,7 +129,7 @@ async fn watch_dir(
     Path(name): Path<String>,
     Query(query): Query<FileQuery>,
 ) -> Result<Response> {
-    let files = Files::new(host, &name, query.user.clone(), query.as_root)?;
+    let files = find_files(host, &name, &query)?;
     answer_files(async move {
         Ok((
             [(header::CONTENT_TYPE, LINES)],
@@ -145,7 +153,7 @@ async fn write_file(
     Query(query): Query<FileQuery>,
     content: Body,
 ) -> Result<Response> {
-    let files = Files::new(host, &name, query.user.clone(), query.as_root)?;
+    let files = find_files(host, &name, &query)?;
     answer_files(async move { files.write_content(&query, content).await.map(Json) }).await
 }
 
@@ -161,7 +169,13 @@ async fn change_files(
     Path(name): Path<String>,
     Json(request): Json<ChangeFiles>,
 ) -> Result<Response> {
-    let files = Files::new(host, &name, request.user, request.as_root)?;
+    let files = Files::new(
+        host,
+        &name,
+        request.user,
+        request.as_root,
+        request.service.as_deref(),
+    )?;
     let (change, key) = (request.change, request.key);
     answer_files(async move { files.apply_change(&change, key).await.map(Json) }).await
 }
@@ -171,11 +185,13 @@ async fn change_files(
 /// The request needs the headers `Connection: upgrade` and `Upgrade: tcp`.
 #[utoipa::path(
     get, path = "/v1/sandboxes/{sandbox}/ports/{port}", tag = "files and ports",
+    params(ServiceQuery),
     responses((status = 101, description = "The connection carries the TCP stream.")),
 )]
 async fn open_port(
     State(host): WithHost,
     Path((name, port)): Path<(String, u16)>,
+    Query(ServiceQuery { service }): Query<ServiceQuery>,
     request: Request,
 ) -> Result<Response> {
     if !request.headers().contains_key(header::UPGRADE) {
@@ -183,19 +199,26 @@ async fn open_port(
             "a request for a port needs `Upgrade: tcp`",
         ));
     }
-    if [INIT_PORT, PROXY_PORT].contains(&port) {
+    let sandbox = host.sandboxes.find(&name)?;
+    let service = sandbox.record.name_service(service.as_deref())?;
+    let is_of_group = service.is_some() && INIT_PORTS_OF_GROUP.contains(&port);
+    if is_of_group || [INIT_PORT, PROXY_PORT].contains(&port) {
         return Err(HostError::invalid(format!(
             "port {port} belongs to Tidepool"
         )));
     }
-    let sandbox = host.sandboxes.find(&name)?;
     // `find_copy` waits for a start, and fails if the sandbox is paused or dead. A running sandbox
     // skips it, because it also waits for a turn.
     let instance = match (sandbox.state(), sandbox.instance()) {
         (SandboxState::Running, Some(instance)) => instance,
         _ => sandbox.find_copy().await?.instance,
     };
-    let server = match instance.connect(port).await {
+    let member = find_member(&*instance, service.as_deref());
+    let server = match member
+        .map_or(&instance, |own| &own.instance)
+        .connect(port)
+        .await
+    {
         Ok(server) => server,
         Err(e) => {
             // The sandbox may just have ended.
@@ -240,7 +263,7 @@ async fn resize_terminal(
     Json(size): Json<Resize>,
 ) -> Result<Done> {
     let sandbox = host.sandboxes.find(&name)?;
-    let copy = sandbox.find_copy().await?;
+    let copy = sandbox.find_copy().await?.follow_job(&key).await;
     let resized = copy.init.resize(&key, size.cols, size.rows);
     sandbox.ask_init(&copy, resized).await?;
     // The next checkpoint keeps the size, although no process may have run.

@@ -30,6 +30,7 @@ pub mod model;
 mod resize;
 mod responses;
 mod sandboxes;
+mod services;
 mod sleep;
 mod socket;
 mod store;

@@ -23,6 +23,9 @@ pub(super) const LINES: &str = "application/x-ndjson";
 pub(super) const BYTES: &str = "application/octet-stream";
 /// The most bytes of a JSON request.
 pub(super) const MAX_REQUEST: usize = 4 << 20;
+/// The request for a group also has the archives of its volumes, in base64.
+pub(super) const MAX_CREATION: usize =
+    MAX_REQUEST + tidepool_proto::api::groups::MAX_GROUP_ARCHIVE_BYTES / 3 * 4;
 /// The most bytes of a rejection that its error quotes.
 const MAX_REJECTION: usize = 1024;
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::{Path, Query, State};
+use axum::extract::{DefaultBodyLimit, Path, Query, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use axum::{Extension, Json};
@@ -22,7 +22,7 @@ use utoipa_axum::routes;
 use super::actor::Actor;
 use super::creation;
 use super::labels::OperatorClient;
-use super::responses::{BYTES, Done, LINES, stream_events, stream_work};
+use super::responses::{BYTES, Done, LINES, MAX_CREATION, stream_events, stream_work};
 use super::strict::Strict;
 use crate::cluster::exec::ExecRelay;
 use crate::cluster::prefetch;
@@ -46,12 +46,14 @@ type WithHost = State<Arc<Host>>;
 /// The routes that the asked host answers itself.
 pub(super) fn list_own_routes() -> OpenApiRouter<Arc<Host>> {
     OpenApiRouter::new()
+        .routes(routes!(create_sandbox))
+        .routes(routes!(create_sandbox_strictly))
+        .layer(DefaultBodyLimit::max(MAX_CREATION))
         .routes(routes!(list_images))
         .routes(routes!(import_image))
         .routes(routes!(list_sandboxes))
-        .routes(routes!(create_sandbox))
-        .routes(routes!(create_sandbox_strictly))
         .routes(routes!(run_exec))
+        .routes(routes!(run_exec_strictly))
         .routes(routes!(prefetch_sandbox))
         .routes(routes!(list_annotations))
         .routes(routes!(read_annotation))
@@ -344,6 +346,22 @@ async fn run_exec(
         tokio::spawn(ExecRelay::new(host, name, request, tx).run());
     }
     Ok(stream_events(rx))
+}
+
+/// Runs a command as one turn, unless this host would ignore a field of the request.
+///
+/// Hosts before 0.5 lack this route. They would run a command with a `service` in another one.
+#[utoipa::path(
+    post, path = "/v1/strict/sandboxes/{sandbox}/exec", tag = "commands",
+    request_body = ExecRequest, responses((status = 200, body = ExecEvent, content_type = LINES)),
+)]
+async fn run_exec_strictly(
+    host: WithHost,
+    name: Path<String>,
+    headers: HeaderMap,
+    Json(request): Json<Strict<ExecRequest>>,
+) -> Result<Response> {
+    run_exec(host, name, headers, Json(request.into_known()?)).await
 }
 
 /// Lists the commands under way.

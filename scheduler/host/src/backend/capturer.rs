@@ -61,6 +61,9 @@ pub(crate) trait TurnControl: Sync {
 
     fn has_open_jobs(&self) -> bool;
 
+    /// Returns whether the init of a group's service knows more than its last process images.
+    fn has_unsaved_job(&self, service: &str) -> bool;
+
     /// Returns whether the instance is frozen, and has to stay so.
     fn is_paused(&self) -> bool;
 

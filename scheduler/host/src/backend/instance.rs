@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tidepool_fs::ChunkSource;
 use tidepool_proto::api::SandboxUsage;
-use tidepool_runtime::{Router, SandboxName, SandboxSpec, Traffic};
+use tidepool_runtime::{InitClient, Router, SandboxName, SandboxSpec, Traffic};
 use tidepool_scheduler_core::merge::Merge;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -18,6 +18,12 @@ use crate::error::{HostError, Result};
 pub(crate) trait Instance: Send + Sync {
     /// Returns its name, which a later instance of the sandbox may have again.
     fn name(&self) -> &SandboxName;
+
+    /// Lists the containers of a group, in the order of its services. Another instance has none.
+    /// Ports, files and processes of a group are those of its default service.
+    fn list_services(&self) -> &[Member] {
+        &[]
+    }
 
     /// Returns whether its init lives. It must not wait for the instance: callers hold locks.
     fn is_alive(&self) -> bool;
@@ -95,6 +101,19 @@ impl dyn Instance {
     pub(crate) fn is_same(&self, other: &dyn Instance) -> bool {
         std::ptr::addr_eq(self, other)
     }
+}
+
+/// One container of a sandbox, with its init.
+#[derive(Clone)]
+pub(crate) struct Member {
+    /// `None` if the sandbox is no group.
+    pub(crate) service: Option<String>,
+    pub(crate) init: InitClient,
+    pub(crate) instance: Arc<dyn Instance>,
+}
+
+pub(crate) fn refuse_merge() -> HostError {
+    HostError::invalid("groups cannot be merged; copy the files of a service with `tidepool cp`")
 }
 
 pub(crate) struct ProcessInfo {

@@ -162,6 +162,15 @@ pub(crate) struct Launch<'a> {
     pub(crate) is_new_fork: bool,
     /// For an adoption: [`Started::pristine`] of the instance's start.
     pub(crate) pristine: Option<&'a serde_json::Value>,
+    /// For the first start of a group.
+    pub(crate) archives: &'a [VolumeArchive],
+}
+
+/// The first content of a volume of a group.
+#[derive(Clone)]
+pub(crate) struct VolumeArchive {
+    pub(crate) volume: String,
+    pub(crate) tar: bytes::Bytes,
 }
 
 /// A started or adopted instance.

@@ -100,11 +100,16 @@ impl BuildStore for HostBuildStore<'_> {
             let head = self.host.store.head(sandbox).await?;
             let absent = || HostError::not_found(format!("{name} has no checkpoint"));
             let (id, manifest, _) = head.ok_or_else(absent)?;
+            let spec = self.host.store.open_spec(&manifest)?;
+            if spec.group.is_some() {
+                let text = format!("{name} is a group, and so cannot be the base of an image");
+                return Err(HostError::invalid(text));
+            }
             Ok(Checkpoint {
                 sandbox,
                 id,
                 image: manifest.image,
-                env: self.host.store.open_spec(&manifest)?.env,
+                env: spec.env,
             })
         })
     }

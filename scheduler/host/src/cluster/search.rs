@@ -220,6 +220,9 @@ async fn describe_creation(host: &Host, request: &CreateSandbox) -> Result<Way> 
         };
         demand.needs.push(feature.into());
     }
+    if request.group.is_some() {
+        demand.needs.push(tidepool_proto::needs::GROUPS.into());
+    }
     if request.isolation.is_none() {
         // The sandbox must not get a weaker isolation than this host would give it.
         demand.isolation = host.config.isolation.name().into();

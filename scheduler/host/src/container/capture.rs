@@ -94,7 +94,7 @@ impl CaptureContext<'_> {
         let captured_at = Instant::now();
         // The freeze is over: the upload delays no process.
         let processes = match frozen.dump {
-            Some(dump) => Some(self.upload_process_image(dump).await?),
+            Some(dump) => Some(self.upload_process_image(dump).await?.0),
             // The last image does not fit the files any more if a new one was needed.
             None => kept_image.filter(|_| !needs_dump),
         };

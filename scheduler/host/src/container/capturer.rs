@@ -21,9 +21,9 @@ use crate::error::{HostError, Result};
 
 pub(super) struct ContainerCapturer {
     host: Arc<ContainerHost>,
-    running: ObservedContainer,
+    pub(super) running: ObservedContainer,
     /// The capture that awaits its commit, and the index on which it was built.
-    pending: Option<(ContainerCapture, Option<Arc<TreeIndex>>)>,
+    pub(super) pending: Option<(ContainerCapture, Option<Arc<TreeIndex>>)>,
 }
 
 impl ContainerCapturer {
@@ -60,7 +60,7 @@ impl ContainerCapturer {
     }
 
     /// Returns the failure of the disk in place of an error that it may have caused.
-    async fn blame_disk(&self, error: HostError) -> HostError {
+    pub(super) async fn blame_disk(&self, error: HostError) -> HostError {
         let Some(disk) = self.running.disk.clone() else {
             return error;
         };
@@ -166,7 +166,7 @@ impl Capturer for ContainerCapturer {
     }
 }
 
-fn summarize_capture(capture: &ContainerCapture, observed_at: Instant) -> Capture {
+pub(super) fn summarize_capture(capture: &ContainerCapture, observed_at: Instant) -> Capture {
     let observation = &capture.observation;
     let differs = observation.differs.as_deref().unwrap_or_default();
     let outside = observation.around.outside.iter();

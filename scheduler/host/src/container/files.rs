@@ -82,15 +82,27 @@ impl CaptureContext<'_> {
         &self,
         effects: &FileEffects,
     ) -> Result<Option<CapturedFiles>> {
+        let mappers = vec![(self.running.dir.upper(), self.list_other_pids().await?)];
+        self.capture_mapped_files(effects, mappers).await
+    }
+
+    /// As [`Self::capture_files`]. `mappers` has the own files and the processes of each container.
+    pub(crate) async fn capture_mapped_files(
+        &self,
+        effects: &FileEffects,
+        mappers: Vec<(PathBuf, Vec<i32>)>,
+    ) -> Result<Option<CapturedFiles>> {
         let mut reader = UpperReader::new(self.host, self.running, self.last_index.cloned());
         reader.rules = self.request.choose_rules();
         let (effects, mut sink) = (effects.clone(), self.request.upload.sink());
-        let pids = self.list_other_pids().await?;
         tokio::task::spawn_blocking(move || {
             // A change in the same clock tick as an earlier one raises no event. So this tick has
             // to end before later changes can be trusted to show.
             let tick = Moment::now();
-            let rearm_failed = !reader.rearm_mapped_files(&pids)?;
+            let mut rearm_failed = false;
+            for (upper, pids) in &mappers {
+                rearm_failed |= !rearm_mapped_files(upper, pids)?;
+            }
             let Some(captured) = reader.read_upper(&effects, &mut sink)? else {
                 return Ok(None);
             };
@@ -101,7 +113,7 @@ impl CaptureContext<'_> {
     }
 
     /// Lists the processes besides init.
-    async fn list_other_pids(&self) -> Result<Vec<i32>> {
+    pub(crate) async fn list_other_pids(&self) -> Result<Vec<i32>> {
         let processes = self
             .host
             .runtime
@@ -130,7 +142,7 @@ impl CaptureContext<'_> {
     }
 
     /// Returns whether a living process holds a file that changed. Yes if that is not known.
-    async fn may_be_held(&self, changes: Option<&[PathChange]>) -> bool {
+    pub(crate) async fn may_be_held(&self, changes: Option<&[PathChange]>) -> bool {
         match (changes, self.list_held_files().await) {
             (Some(changes), Ok(held)) => held.iter().any(|file| is_touched(file, changes)),
             _ => true,
@@ -199,20 +211,6 @@ impl UpperReader {
         }
     }
 
-    /// Makes the next write to each mapped file visible again. Returns false if one failed.
-    fn rearm_mapped_files(&self, pids: &[i32]) -> Result<bool> {
-        let pids = pids.iter().map(|pid| *pid as u32);
-        let failed = rearm::mapped(&self.upper, Path::new("/"), pids);
-        let failed = failed.context("re-arming mapped files")?;
-        for (path, error) in &failed {
-            tracing::warn!(
-                path = %path.display(), %error,
-                "cannot re-arm mapped file, the next turn reads all files"
-            );
-        }
-        Ok(failed.is_empty())
-    }
-
     /// Compares captured files with those of the last checkpoint.
     fn compare(&self, captured: CapturedTree, rearm_failed: bool) -> CapturedFiles {
         let committed = self.committed_index.as_deref();
@@ -228,6 +226,20 @@ impl UpperReader {
             rearm_failed,
         }
     }
+}
+
+/// Makes the next write to each mapped file visible again. Returns false if one failed.
+fn rearm_mapped_files(upper: &Path, pids: &[i32]) -> Result<bool> {
+    let pids = pids.iter().map(|pid| *pid as u32);
+    let failed = rearm::mapped(upper, Path::new("/"), pids);
+    let failed = failed.context("re-arming mapped files")?;
+    for (path, error) in &failed {
+        tracing::warn!(
+            path = %path.display(), %error,
+            "cannot re-arm mapped file, the next turn reads all files"
+        );
+    }
+    Ok(failed.is_empty())
 }
 
 /// Returns whether a held file itself changed, or a directory above it came or went.

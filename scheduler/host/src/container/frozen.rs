@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tidepool_fs::images::TreePart;
 use tidepool_inspector::observation::Observation;
 use tidepool_inspector::summary::merge_file_effects;
 use tidepool_inspector::{TaskTable, ThawOutcome, ThawWatch};
@@ -95,17 +96,19 @@ impl CaptureContext<'_> {
         drop(freezer);
         // A sandbox that stays frozen is worse than a turn that is not committed.
         resumed.context("resuming the sandbox")?;
-        let init_pid = self.running.init_pid;
         Ok(FrozenCapture {
             duration,
-            settling: Some(tokio::task::spawn_blocking(move || {
-                wait_until_settled(watch?, init_pid)
-            })),
+            settling: Some(self.begin_settling(watch)),
             ..captured?
         })
     }
 
-    async fn enter_stage(&self, stage: Stage) -> Slot<'_> {
+    pub(crate) fn begin_settling(&self, watch: Option<ThawWatch>) -> Settling {
+        let init_pid = self.running.init_pid;
+        tokio::task::spawn_blocking(move || wait_until_settled(watch?, init_pid))
+    }
+
+    pub(crate) async fn enter_stage(&self, stage: Stage) -> Slot<'_> {
         let engine = &self.host.store.engine;
         engine.enter_stage(stage, self.request.priority).await
     }
@@ -117,51 +120,22 @@ impl CaptureContext<'_> {
         dump_dir: Option<DumpDir>,
     ) -> Result<FrozenCapture> {
         let mut observation = observe_turn(self.host, self.running).await?;
-        observation.files = merge_file_effects(&before.files, observation.files);
-        let earlier = before.happened.iter();
-        let earlier: Vec<String> = earlier
-            .filter(|happened| !observation.happened.contains(happened))
-            .cloned()
-            .collect();
-        observation.happened.extend(earlier);
+        add_earlier(&mut observation, before);
         let (mut process_dump, mut dump_failure) = (None, None);
         if let Some(dir) = dump_dir {
-            // An answer that has waited too long passes even during a capture. A dump must not
-            // hold an agent with half an answer.
-            if self.request.turn.is_answer_passing() {
-                let text = "an agent is in the middle of an answer; try again";
-                return Err(HostError::new(ErrorKind::Unavailable, text));
-            }
-            let (runtime, name) = (&self.host.runtime, &self.running.name);
-            let reuse = self.running.pages.lock().choose_reuse();
-            let mut bytes = runtime.estimate_images(name).await?;
-            if reuse == Reuse::Nothing {
-                bytes += self.host.memory.page_servers.estimate_owed_bytes(name);
-            }
-            let dir = self.host.memory.dumps.ensure_size(dir, bytes).await?;
-            let alive = observation.processes.alive;
-            let served = self.host.memory.page_servers.find_claim(name);
-            match runtime.dump(name, &dir.path(), reuse).await {
-                Ok(images) => {
-                    process_dump = Some(ProcessDump {
-                        dir,
-                        images,
-                        alive,
-                        served,
-                    })
-                }
-                Err(e) => dump_failure = Some(self.accept_dump_failure(e)?),
+            match self
+                .dump_processes(dir, observation.processes.alive)
+                .await?
+            {
+                Ok(dump) => process_dump = Some(dump),
+                Err(why) => dump_failure = Some(why),
             }
             // CRIU works inside the sandbox's root: what it touched there is dirty too.
             let touched = take_file_effects(self.host, self.running).await?;
             observation.files = merge_file_effects(&observation.files, touched);
         }
         let files = self.capture_files(&observation.files).await?;
-        let files = files.ok_or_else(|| {
-            HostError::failed(
-                "files changed while the sandbox was frozen: something outside writes to its upper",
-            )
-        })?;
+        let files = files.ok_or_else(describe_outside_writer)?;
         Ok(FrozenCapture {
             files,
             dump: process_dump,
@@ -173,8 +147,40 @@ impl CaptureContext<'_> {
         })
     }
 
+    /// Dumps the frozen processes. Returns the reason of a failure if the turn goes on with its
+    /// files.
+    pub(crate) async fn dump_processes(
+        &self,
+        dir: DumpDir,
+        alive: u64,
+    ) -> Result<Result<ProcessDump, String>> {
+        // An answer that has waited too long passes even during a capture. A dump must not hold an
+        // agent with half an answer.
+        if self.request.turn.is_answer_passing() {
+            let text = "an agent is in the middle of an answer; try again";
+            return Err(HostError::new(ErrorKind::Unavailable, text));
+        }
+        let (runtime, name) = (&self.host.runtime, &self.running.name);
+        let reuse = self.running.pages.lock().choose_reuse();
+        let mut bytes = runtime.estimate_images(name).await?;
+        if reuse == Reuse::Nothing {
+            bytes += self.host.memory.page_servers.estimate_owed_bytes(name);
+        }
+        let dir = self.host.memory.dumps.ensure_size(dir, bytes).await?;
+        let served = self.host.memory.page_servers.find_claim(name);
+        match runtime.dump(name, &dir.path(), reuse).await {
+            Ok(images) => Ok(Ok(ProcessDump {
+                dir,
+                images,
+                alive,
+                served,
+            })),
+            Err(e) => self.accept_dump_failure(e).map(Err),
+        }
+    }
+
     /// Returns the reason of a failed dump if the turn goes on with its files, or else the error.
-    fn accept_dump_failure(&self, error: SandboxError) -> Result<String> {
+    pub(crate) fn accept_dump_failure(&self, error: SandboxError) -> Result<String> {
         let may_go_on = self.request.processes == ProcessDemand::IfPossible
             && !is_killed(self.running.init_pid);
         match error {
@@ -186,7 +192,7 @@ impl CaptureContext<'_> {
 
     /// Starts a watch that tells wake-ups by the thaw from real work. Without a watch, every living
     /// process counts as having run.
-    fn watch_thaw(&self) -> Option<ThawWatch> {
+    pub(crate) fn watch_thaw(&self) -> Option<ThawWatch> {
         let watch = self.host.inspector.watch_thaw(self.running.observed.slot);
         watch
             .inspect_err(|e| tracing::debug!(error = %e, "cannot watch a thaw"))
@@ -195,7 +201,10 @@ impl CaptureContext<'_> {
 
     /// Chunks process images and offers them to the upload.
     #[tracing::instrument(name = "chunk", level = "debug", skip_all)]
-    pub(crate) async fn upload_process_image(&self, dump: ProcessDump) -> Result<ProcessImage> {
+    pub(crate) async fn upload_process_image(
+        &self,
+        dump: ProcessDump,
+    ) -> Result<(ProcessImage, TreePart)> {
         self.request.upload.mark_used();
         let (runtime, name) = (self.host.runtime.clone(), self.running.name.clone());
         tokio::spawn(async move { runtime.prepare_dump(&name).await });
@@ -227,10 +236,11 @@ impl CaptureContext<'_> {
                     count: dump.alive.min(u64::from(u32::MAX)) as u32,
                     compat: self.host.compat.clone(),
                 };
+                let (tree, root) = (captured.tree, captured.root.clone());
                 pages.remember(dump.images.pages.serial, captured);
                 // Freeing the memory of the images need not delay the commit.
                 tokio::task::spawn_blocking(move || drop(dump));
-                return Ok(image);
+                return Ok((image, TreePart { tree, root }));
             }
             // The packs were collected, or the upload of an earlier dump failed.
             pages.forget_packs(&missing);
@@ -256,6 +266,21 @@ impl CaptureContext<'_> {
         }
         Ok(pinned.missing)
     }
+}
+
+/// Adds the files and events of an earlier observation of the same turn.
+pub(crate) fn add_earlier(observation: &mut Observation, before: &Observation) {
+    observation.files = merge_file_effects(&before.files, observation.files.clone());
+    let earlier = before.happened.iter();
+    let earlier = earlier.filter(|happened| !observation.happened.contains(happened));
+    let earlier = Vec::from_iter(earlier.cloned());
+    observation.happened.extend(earlier);
+}
+
+pub(crate) fn describe_outside_writer() -> HostError {
+    HostError::failed(
+        "files changed while the sandbox was frozen: something outside writes to its upper",
+    )
 }
 
 /// Waits until all threads stand still again after a thaw.

@@ -1,7 +1,7 @@
 //! The [`Instance`] of a container. The host shares its kernel, and so looks inside directly.
 
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -27,6 +27,8 @@ pub(super) struct Container {
     pub(super) name: SandboxName,
     pub(super) init_pid: u32,
     pub(super) dir: SandboxDir,
+    /// The mount point of its root on the host.
+    pub(super) root: PathBuf,
     /// Its own memory limit, while it has a higher one.
     pub(super) due_memory_limit: Mutex<Option<u64>>,
 }
@@ -86,7 +88,7 @@ impl Instance for Container {
     async fn has_file(&self, path: &str) -> bool {
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         let inside = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-        let root = File::open(self.dir.merged());
+        let root = File::open(&self.root);
         root.is_ok_and(|root| openat2(root, path, flags, Mode::empty(), inside).is_ok())
     }
 

@@ -9,6 +9,7 @@
 //! | [`instance`] | requests to a running container |
 //! | [`capturer`]: [`observe`], [`capture`], [`files`], [`frozen`], [`remember`] | its turns |
 //! | [`large_files`] | the written ranges of its disk |
+//! | [`group`] | several containers as one instance |
 //! | [`builds`] | the short-lived containers of builds |
 //! | [`memory`] | process images and their pages |
 //! | [`host`], [`setup`], [`compat`], [`maintenance`], [`check`] | the parts that all share |
@@ -21,6 +22,7 @@ pub(crate) mod compat;
 mod early_changes;
 mod files;
 mod frozen;
+mod group;
 pub(crate) mod host;
 mod ignored_changes;
 mod instance;
@@ -50,6 +52,7 @@ use tidepool_runtime::{SandboxName, SandboxSpec};
 use tokio::sync::mpsc;
 
 use self::builds::ContainerExecutor;
+use self::group::start::GroupStarter;
 use self::host::ContainerHost;
 use self::memory::old_inits::share_old_inits;
 use self::staging::StagedCheckpoint;
@@ -68,7 +71,10 @@ impl Backend for ContainerBackend {
     }
 
     async fn start(&self, launch: &Launch<'_>, report: &Reporter) -> Result<Started> {
-        Starter::new(&self.0, launch).start_fresh(report).await
+        match GroupStarter::new(&self.0, launch) {
+            Some(group) => Box::pin(group.start_fresh(report)).await,
+            None => Starter::new(&self.0, launch).start_fresh(report).await,
+        }
     }
 
     async fn stage(
@@ -83,7 +89,10 @@ impl Backend for ContainerBackend {
     }
 
     async fn adopt(&self, launch: &Launch<'_>, paused: bool) -> Result<Adoption> {
-        Starter::new(&self.0, launch).adopt(paused).await
+        match GroupStarter::new(&self.0, launch) {
+            Some(group) => group.adopt(paused).await,
+            None => Starter::new(&self.0, launch).adopt(paused).await,
+        }
     }
 
     fn feature(&self) -> Option<&'static str> {
@@ -135,9 +144,12 @@ impl Backend for ContainerBackend {
     }
 
     fn explain_end(&self, name: &SandboxName) -> EndCauses {
+        let members = self.0.runtime.resources().list_members(name);
+        let servers = &self.0.memory.page_servers;
         EndCauses {
             failed_disk: self.0.watched_disks.find_failure(name),
-            lost_memory: self.0.memory.page_servers.find_failure(name),
+            lost_memory: (members.unwrap_or_default().iter())
+                .find_map(|own| servers.find_failure(own)),
         }
     }
 
@@ -186,11 +198,11 @@ impl Staged for StagedContainer {
     }
 
     fn has_processes(&self) -> bool {
-        self.parts.images.is_some()
+        self.parts.images.is_some() || self.parts.group.is_some()
     }
 
     fn drop_processes(&mut self) {
-        self.parts.images = None;
+        (self.parts.images, self.parts.group) = (None, None);
     }
 
     async fn restage(
@@ -204,6 +216,9 @@ impl Staged for StagedContainer {
     }
 
     async fn start(&self, launch: &Launch<'_>, report: &Reporter) -> Result<Started> {
+        if let Some(group) = GroupStarter::new(&self.host, launch) {
+            return Box::pin(group.start_staged(&self.parts, report)).await;
+        }
         let starter = Starter::new(&self.host, launch);
         starter.start_staged(&self.parts, report).await
     }

@@ -39,13 +39,28 @@ impl ObservedContainer {
             observation.files = FileEffects::Everything { reason };
             return Ok(None);
         };
+        if self.ignored.is_none() {
+            return Ok(Some(index));
+        }
+        let effects = summarize_effects(observation, self, request);
+        let plan = request.turn.decide(effects);
+        if !plan.verdict.files() && plan.processes != ProcessPlan::Dump {
+            return Ok(Some(index));
+        }
+        self.secure_index(index, request, observation).await
+    }
+
+    /// As [`Self::choose_index`], for a capture that is certain to read files.
+    pub(crate) async fn secure_index(
+        &mut self,
+        index: Arc<TreeIndex>,
+        request: &CaptureRequest<'_>,
+        observation: &mut Observation,
+    ) -> Result<Option<Arc<TreeIndex>>> {
         let Some(ignored) = &self.ignored else {
             return Ok(Some(index));
         };
-        let effects = summarize_effects(observation, self, request);
-        let plan = request.turn.decide(effects);
-        let reads_files = plan.verdict.files() || plan.processes == ProcessPlan::Dump;
-        if !reads_files || ignored.pin_chunks(request.upload).await? {
+        if ignored.pin_chunks(request.upload).await? {
             return Ok(Some(index));
         }
         observation.files = merge_file_effects(&observation.files, ignored.effects.clone());

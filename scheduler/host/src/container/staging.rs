@@ -9,8 +9,10 @@ use tidepool_proto::manifest::{Compat, Manifest};
 use tidepool_proto::{SandboxId, TreeId};
 
 use crate::backend::{BEFORE_CREATION, offer_files_only, offer_salvage};
+use crate::container::group::images::StagedGroup;
 use crate::container::host::ContainerHost;
 use crate::container::memory::shared_images::StagedImages;
+use crate::container::memory::staged_images::ImageOrder;
 use crate::disks::computed::DiskOrder;
 use crate::disks::free_space::Promise;
 use crate::disks::sandbox_dir::SandboxDir;
@@ -23,6 +25,8 @@ use crate::state::state_dir::StagingDir;
 pub(crate) struct StagedCheckpoint {
     pub(crate) files: StagedFiles,
     pub(crate) images: Option<Arc<StagedImages>>,
+    /// A group has these in place of `images`.
+    pub(crate) group: Option<StagedGroup>,
     /// The machine that dumped those images.
     pub(crate) dumped_on: Option<Compat>,
     /// No container has run on these files.
@@ -84,21 +88,32 @@ impl ContainerHost {
                 None => self.stage_files(id, manifest, report).await,
             }
         };
+        let spec = self.limits.complete(self.store.open_spec(manifest)?, 0);
         let images = async {
             let Some(processes) = &manifest.processes else {
-                return Ok((None, 0));
+                return Ok((None, None, 0));
             };
-            let staged = self.stage_images(manifest, processes, report).await;
+            if let Some(plan) = spec.group.as_deref() {
+                let staged = self.stage_group((&spec, plan), processes, report).await;
+                let (group, fetched) = staged.map_err(offer_files_only)?;
+                return Ok((None, Some(group), fetched));
+            }
+            let order = ImageOrder::of_single(manifest, processes, &spec);
+            let staged = self.stage_images(order, report).await;
             let (images, fetched) = staged.map_err(offer_files_only)?;
-            Ok::<_, HostError>((Some(images), fetched))
+            Ok::<_, HostError>((Some(images), None, fetched))
         };
         // Neither is cancelled: its blocking work would outlive its directory.
         let (files, images) = tokio::join!(Box::pin(files), Box::pin(images));
-        let ((files, from_files), (images, from_images)) = (files?, images?);
-        self.images.local.open(manifest.image, report).await?;
+        let ((files, from_files), (images, group, from_images)) = (files?, images?);
+        let own = [manifest.image];
+        for image in spec.group.as_ref().map_or(&own[..], |plan| &plan.images) {
+            self.images.local.open(*image, report).await?;
+        }
         Ok(StagedCheckpoint {
             files,
             images,
+            group,
             dumped_on: manifest.processes.as_ref().map(|p| p.compat.clone()),
             is_new: manifest.turn == BEFORE_CREATION,
             fetched: from_files + from_images,

@@ -10,7 +10,9 @@ use tidepool_inspector::memory::MemoryFiles;
 use tidepool_inspector::observation::Baseline;
 use tidepool_proto::manifest::Compat;
 use tidepool_proto::teams::strip_team;
-use tidepool_runtime::{Created, FirstFiles, State, update_git_config, update_library};
+use tidepool_runtime::{
+    Created, FirstFiles, InitClient, Layers, State, update_git_config, update_library,
+};
 
 use crate::backend::{Adoption, Launch, Started, offer_files_only};
 use crate::container::capturer::ContainerCapturer;
@@ -23,17 +25,31 @@ use crate::container::memory::shared_images::StagedImages;
 use crate::container::observe::take_file_effects;
 use crate::container::observed::{ObservedContainer, Registration};
 use crate::container::staging::StagedCheckpoint;
-use crate::error::{HostError, Result};
+use crate::error::{Context, HostError, Result};
+use crate::images::local::ImageInUse;
 use crate::progress::Reporter;
 
 pub(super) struct Starter<'a> {
     host: &'a Arc<ContainerHost>,
     launch: &'a Launch<'a>,
+    /// Set for a member of a group.
+    service: Option<&'a str>,
 }
 
 impl<'a> Starter<'a> {
     pub(super) fn new(host: &'a Arc<ContainerHost>, launch: &'a Launch<'a>) -> Self {
-        Self { host, launch }
+        Self {
+            host,
+            launch,
+            service: None,
+        }
+    }
+
+    pub(super) fn for_service(self, service: &'a str) -> Self {
+        Self {
+            service: Some(service),
+            ..self
+        }
     }
 
     pub(super) async fn start_fresh(&self, report: &Reporter) -> Result<Started> {
@@ -122,16 +138,14 @@ impl<'a> Starter<'a> {
 
     /// Starts a container with init as its only process, on the files in its upper.
     #[tracing::instrument(level = "debug", skip_all)]
-    async fn start_init(&self, report: &Reporter) -> Result<ObservedContainer> {
+    pub(super) async fn start_init(&self, report: &Reporter) -> Result<ObservedContainer> {
         report.progress("starting", 0, None);
         let (runtime, launch) = (&self.host.runtime, self.launch);
         let (name, key, sandbox) = (&launch.name, &launch.init_key, launch.sandbox);
         let created = match self.host.take_spare(launch).await? {
             Some(created) => created,
             None => {
-                let (layers, _image) =
-                    prepare_layers(self.host, launch.dir, launch.image, launch.spec, report)
-                        .await?;
+                let (layers, _image) = self.prepare_layers(report).await?;
                 runtime.create(name, launch.spec, &layers, key).await?
             }
         };
@@ -152,7 +166,7 @@ impl<'a> Starter<'a> {
     }
 
     /// Restores the processes of a checkpoint on files that are in place, and leaves them frozen.
-    async fn restore_processes(
+    pub(super) async fn restore_processes(
         &self,
         images: &StagedImages,
         dumped_on: &Compat,
@@ -161,7 +175,7 @@ impl<'a> Starter<'a> {
         report.progress("restoring processes", 0, None);
         let (host, launch) = (self.host, self.launch);
         let (name, spec) = (&launch.name, launch.spec);
-        let (layers, _image) = prepare_layers(host, launch.dir, launch.image, spec, report).await?;
+        let (layers, _image) = self.prepare_layers(report).await?;
         let lazy = images.lazy.as_ref();
         let lazy = lazy.map(|lazy| host.describe_lazy_restore(lazy, spec, launch.is_new_fork));
         let created = host
@@ -181,8 +195,22 @@ impl<'a> Starter<'a> {
         Ok(running)
     }
 
-    /// Registers a container with the inspector.
-    fn observe_container(&self, created: &Created) -> Result<ObservedContainer> {
+    async fn prepare_layers(&self, report: &Reporter) -> Result<(Layers, ImageInUse)> {
+        let (launch, dir) = (self.launch, self.launch.dir);
+        let (mut layers, image) =
+            prepare_layers(self.host, dir, launch.image, launch.spec, report).await?;
+        if let Some(service) = self.service {
+            layers.merged = dir.roots();
+            for path in [&mut layers.upper, &mut layers.work, &mut layers.merged] {
+                path.push(service);
+                std::fs::create_dir_all(&*path).context(format!("making {}", path.display()))?;
+            }
+        }
+        Ok((layers, image))
+    }
+
+    /// Registers a container with the inspector. A member of a group is watched on the files of all.
+    pub(super) fn observe_container(&self, created: &Created) -> Result<ObservedContainer> {
         let (inspector, launch) = (self.host.inspector.clone(), self.launch);
         let slot = inspector.register(&Target {
             pid_ns_inode: created.pid_ns_inode,
@@ -194,7 +222,10 @@ impl<'a> Starter<'a> {
             name: launch.name.clone(),
             init_pid: created.init_pid as u32,
             dir: launch.dir.clone(),
-            disk: self.host.watched_disks.add(&launch.name, launch.dir)?,
+            disk: match self.service {
+                Some(_) => None,
+                None => self.host.watched_disks.add(&launch.name, launch.dir)?,
+            },
             early_changes: None,
             image: launch.image,
             pristine: None,
@@ -228,29 +259,40 @@ impl<'a> Starter<'a> {
     }
 
     /// Comes after all writes of the host, and before the programs of a new container run.
-    async fn reserve_inodes(&self) -> Result<()> {
+    pub(super) async fn reserve_inodes(&self) -> Result<()> {
         let disk = self.launch.dir.disk();
         tokio::task::spawn_blocking(move || disk.reserve_inodes()).await?
     }
 
-    fn hand_over(&self, running: ObservedContainer) -> Result<Started> {
+    pub(super) fn build_init_client(&self) -> Result<InitClient> {
         let (runtime, launch) = (&self.host.runtime, self.launch);
+        Ok(runtime.build_init_client(&launch.name, &launch.init_key)?)
+    }
+
+    pub(super) fn build_instance(&self, running: &ObservedContainer) -> Container {
+        let (runtime, launch) = (&self.host.runtime, self.launch);
+        let due_memory_limit = runtime.resources().read_due_memory_limit(&launch.name);
+        Container {
+            due_memory_limit: due_memory_limit.into(),
+            runtime: runtime.clone(),
+            name: launch.name.clone(),
+            init_pid: running.init_pid,
+            dir: launch.dir.clone(),
+            root: match self.service {
+                Some(service) => launch.dir.roots().join(service),
+                None => launch.dir.merged(),
+            },
+        }
+    }
+
+    fn hand_over(&self, running: ObservedContainer) -> Result<Started> {
         let pristine = running.pristine.as_ref().map(serde_json::to_value);
         Ok(Started {
-            init: runtime.build_init_client(&launch.name, &launch.init_key)?,
+            init: self.build_init_client()?,
             pristine: pristine.transpose().map_err(HostError::caused_by)?,
             identity_lost: None,
             programs_at_risk: None,
-            instance: Arc::new(Container {
-                due_memory_limit: runtime
-                    .resources()
-                    .read_due_memory_limit(&launch.name)
-                    .into(),
-                runtime: runtime.clone(),
-                name: launch.name.clone(),
-                init_pid: running.init_pid,
-                dir: launch.dir.clone(),
-            }),
+            instance: Arc::new(self.build_instance(&running)),
             capturer: Box::new(ContainerCapturer::new(self.host.clone(), running)),
         })
     }

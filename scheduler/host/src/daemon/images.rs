@@ -1,6 +1,7 @@
 //! The daemon's care for the images on its host: unfinished fetches and eviction.
 //! `startup.rs` and `chores.rs` call it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,7 +43,11 @@ pub(super) async fn keep_evicting_images(host: Arc<Host>) {
         let on_disk = host.sandboxes.list_on_disk();
         let on_disk = on_disk.unwrap_or_else(|_| host.sandboxes.list());
         let here = on_disk.into_iter().chain(host.sandboxes.list_living());
-        here.map(|sandbox| sandbox.record.image).collect()
+        let mut in_use = BTreeSet::new();
+        for sandbox in here {
+            in_use.extend(sandbox.record.list_images().iter().map(|(_, image)| *image));
+        }
+        in_use
     };
     loop {
         tokio::time::sleep(keep.clamp(SHORTEST_EVICTION_PAUSE, LONGEST_EVICTION_PAUSE)).await;

@@ -29,6 +29,17 @@ impl SandboxDir {
         self.0.join("merged")
     }
 
+    /// The directory in which a back end may mount the root of each service of a group.
+    pub(crate) fn roots(&self) -> PathBuf {
+        self.0.join("roots")
+    }
+
+    fn list_roots(&self) -> Vec<PathBuf> {
+        let entries = std::fs::read_dir(self.roots()).into_iter().flatten();
+        let of_services = entries.flatten().map(|entry| entry.path());
+        of_services.chain([self.merged()]).collect()
+    }
+
     /// Moves the directory and everything in it to the trash. Fine if it is absent.
     pub fn discard(&self, trash: &Trash) -> Result<()> {
         self.discard_held(trash, self.hold_mounts())
@@ -37,7 +48,8 @@ impl SandboxDir {
     /// Holds its root and its disk, so that unmounting them takes no time.
     pub(crate) fn hold_mounts(&self) -> HeldMounts {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let roots = [self.merged(), self.disk().root().to_owned()];
+        let mut roots = self.list_roots();
+        roots.push(self.disk().root().to_owned());
         roots
             .iter()
             .filter_map(|root| rustix::fs::open(root, flags, Mode::empty()).ok())
@@ -49,7 +61,9 @@ impl SandboxDir {
     pub(crate) fn discard_held(&self, trash: &Trash, mounts: HeldMounts) -> Result<()> {
         // The overlay is still mounted if the runtime's record of the sandbox was lost.
         let flags = UnmountFlags::DETACH | UnmountFlags::NOFOLLOW;
-        while rustix::mount::unmount(self.merged(), flags).is_ok() {}
+        for root in self.list_roots() {
+            while rustix::mount::unmount(&root, flags).is_ok() {}
+        }
         // An upgrade links the directory of a sandbox without a disk here.
         if let Ok(linked) = std::fs::read_link(self.disk().root()) {
             Self(linked).discard(trash)?;

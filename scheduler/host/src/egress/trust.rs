@@ -68,13 +68,30 @@ pub(crate) async fn install_authority(
         "/etc/tidepool/egress-{}.pem",
         &blake3::hash(certificate.as_bytes()).to_hex()[..8]
     );
-    if running.instance.has_file(&path).await {
-        return Ok(());
+    for member in running.list_members() {
+        if !member.instance.has_file(&path).await {
+            install_certificate(
+                host,
+                sandbox,
+                &member.init,
+                (path.as_str(), certificate.as_str()),
+            )
+            .await?;
+        }
     }
+    Ok(())
+}
+
+async fn install_certificate(
+    host: &HostContext,
+    sandbox: &Sandbox,
+    init: &InitClient,
+    (path, certificate): (&str, &str),
+) -> Result<()> {
     let bundle = format!("{certificate}{}", load_roots(host).await?.1);
-    for (path, text) in [(BUNDLE, &bundle), (path.as_str(), certificate)] {
+    for (path, text) in [(BUNDLE, bundle.as_str()), (path, certificate)] {
         let argv = [&FILE_TOOL[..], &["write", path, READABLE]].concat();
-        run_as_root(&running.init, &argv, text).await?;
+        run_as_root(init, &argv, text).await?;
     }
     // In an image without a shell, the variables have to do.
     let script = [
@@ -82,10 +99,10 @@ pub(crate) async fn install_authority(
         "-c",
         include_str!("trust.sh"),
         "sh",
-        &path,
+        path,
         BUNDLE,
     ];
-    if let Err(e) = run_as_root(&running.init, &script, "").await {
+    if let Err(e) = run_as_root(init, &script, "").await {
         let sandbox = &sandbox.record.name;
         tracing::warn!(%sandbox, error = %e, "cannot extend the image's root certificates");
     }

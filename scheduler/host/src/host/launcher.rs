@@ -14,12 +14,13 @@ use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::backend::{Adoption, Launch, Staged, Started, offer_files_only};
+use crate::backend::{Adoption, Launch, Staged, Started, VolumeArchive, offer_files_only};
 use crate::context::HostContext;
 use crate::egress::Past;
 use crate::egress::trust::install_authority;
 use crate::error::{HostError, Result};
 use crate::host::e2b::{open_envd_port, wants_boot_id};
+use crate::key::SERVICE_JOB;
 use crate::progress::Reporter;
 use crate::sandbox::deaths::DeathWatch;
 use crate::sandbox::file_job::{discard_job, is_file_job};
@@ -63,12 +64,16 @@ impl Launcher {
         &self,
         sandbox: &Arc<Sandbox>,
         epoch: Epoch,
+        archives: &[VolumeArchive],
         report: &Reporter,
     ) -> Result<RunningSandbox> {
         let _instance = sandbox.lock_instance().await;
         self.require_open()?;
         let local = self.build_fresh_record(sandbox, epoch);
-        let launch = self.describe_launch(sandbox, &local)?;
+        let launch = Launch {
+            archives,
+            ..self.describe_launch(sandbox, &local)?
+        };
         let started = self
             .context
             .backends
@@ -285,6 +290,7 @@ impl Launcher {
             wants_boot_id: wants_boot_id(&sandbox.record),
             is_new_fork: false,
             pristine: local.pristine.as_ref(),
+            archives: &[],
         })
     }
 
@@ -344,15 +350,21 @@ impl Launcher {
         // `None` lets the host choose the interval. These checkpoints stop if no job keeps a clone.
         let checkpoints = Arc::new(begin_checkpoints(&self.context, sandbox, None));
         let mut jobs = OpenJobs::default();
-        for job in running.init.list().await? {
-            let has_ended = job.status.is_some();
-            let ended_in_parent = is_fork && has_ended;
-            if is_file_job(&job.job) {
-                tokio::spawn(discard_job(running.init.clone(), job.job));
-            } else if !ended_in_parent && store.find_turn(sandbox.id, &job.job).await?.is_none() {
-                jobs.insert_unfollowed(job.job, checkpoints.clone());
-            } else if has_ended {
-                running.init.forget(&job.job).await?;
+        for member in running.list_members() {
+            for job in member.init.list().await? {
+                let (key, has_ended) = (job.job, job.status.is_some());
+                let ended_in_parent = is_fork && has_ended;
+                if key == SERVICE_JOB {
+                    continue;
+                }
+                if is_file_job(&key) {
+                    tokio::spawn(discard_job(member.init.clone(), key));
+                } else if !ended_in_parent && store.find_turn(sandbox.id, &key).await?.is_none() {
+                    jobs.insert_unfollowed(key.clone(), checkpoints.clone());
+                    jobs.set_service(&key, member.service.clone());
+                } else if has_ended {
+                    member.init.forget(&key).await?;
+                }
             }
         }
         (running.jobs, running.are_jobs_unlisted) = (jobs, false);

@@ -129,7 +129,7 @@ impl Host {
         Demand {
             ticket: derive_ticket(&sandbox.id.0),
             memory_bytes: memory_bytes.max(START_BYTES),
-            image: derive_image_key(sandbox.record.image),
+            image: derive_image_key(sandbox.record.list_images()[0].1),
             needs,
             arch: self.compat.arch.clone(),
             cpu_maker: match is_under_kvm {

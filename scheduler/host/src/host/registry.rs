@@ -48,7 +48,9 @@ impl Known {
     fn insert(&mut self, sandbox: Arc<Sandbox>) {
         self.remove(sandbox.id);
         self.names.insert((sandbox.record.name.clone(), sandbox.id));
-        *self.images.entry(sandbox.record.image).or_default() += 1;
+        for (_, image) in sandbox.record.list_images() {
+            *self.images.entry(image).or_default() += 1;
+        }
         self.by_id.insert(sandbox.id, sandbox);
     }
 
@@ -57,8 +59,8 @@ impl Known {
             return;
         };
         self.names.remove(&(sandbox.record.name.clone(), id));
-        if let Some(count) = self.images.get_mut(&sandbox.record.image) {
-            *count -= 1;
+        for (_, image) in sandbox.record.list_images() {
+            self.images.entry(image).and_modify(|count| *count -= 1);
         }
         self.images.retain(|_, count| *count > 0);
     }

@@ -5,6 +5,7 @@ mod contents;
 pub(crate) mod dirs;
 mod fuse;
 pub mod hook;
+pub(crate) mod joined;
 mod layers;
 pub(crate) mod local;
 pub(crate) mod pulls;

@@ -21,7 +21,7 @@ use crate::key::generate_key;
 use crate::operations::checkpoint::take_checkpoint;
 use crate::sandbox::Sandbox;
 use crate::sandbox::copy::SandboxCopy;
-use crate::sandbox::file_job::is_file_job;
+use crate::sandbox::members::list_running;
 use crate::turn::command::FinishedCommand;
 
 /// A command that ends within this time needs no checkpoint of its start.
@@ -128,7 +128,7 @@ pub(crate) async fn send_input(
     let data = STANDARD.decode(&input.data);
     let data = data.map_err(|e| HostError::invalid(format!("input is not base64: {e}")))?;
     let sandbox = host.sandboxes.find(which)?;
-    let copy = sandbox.find_copy().await?;
+    let copy = sandbox.find_copy().await?.follow_job(key).await;
     let request = sandbox
         .ask_init(&copy, copy.init.describe(key))
         .await?
@@ -177,10 +177,8 @@ pub(crate) async fn list_jobs(host: &Host, which: &str) -> Result<Vec<JobInfo>> 
     let copy = sandbox.find_copy().await?;
     let list = async {
         let (mut listed, mut bytes) = (Vec::new(), 0);
-        let mut jobs = copy.init.list().await?;
-        jobs.retain(|job| job.status.is_none() && !is_file_job(&job.job));
-        for job in jobs {
-            let details = match copy.init.describe(&job.job).await {
+        for (member, job) in list_running(copy.list_members()).await? {
+            let details = match member.init.describe(&job.job).await {
                 Err(SandboxError::Refused {
                     kind: InitErrorKind::NotFound,
                     ..
@@ -194,14 +192,14 @@ pub(crate) async fn list_jobs(host: &Host, which: &str) -> Result<Vec<JobInfo>> 
                     "the commands are too long to list".into(),
                 ));
             }
-            listed.push(describe_job(job.pid, details));
+            listed.push(describe_job(member.service, job.pid, details));
         }
         Ok(listed)
     };
     sandbox.ask_init(&copy, list).await
 }
 
-fn describe_job(pid: u32, details: JobDetails) -> JobInfo {
+fn describe_job(service: Option<String>, pid: u32, details: JobDetails) -> JobInfo {
     let text = |bytes: &Vec<u8>| String::from_utf8_lossy(bytes).into_owned();
     let request = details.request;
     JobInfo {
@@ -215,6 +213,7 @@ fn describe_job(pid: u32, details: JobDetails) -> JobInfo {
             background: true,
             timeout_ms: request.timeout_ms,
             key: request.job,
+            service,
             ..ExecRequest::default()
         },
         pid,

@@ -5,12 +5,13 @@ use tidepool_runtime::{
     ErrorKind as InitErrorKind, JobControl, JobInfo, SandboxError, SignalScope,
 };
 
+use crate::backend::instance::Member;
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::checkpoint::find_newest_checkpoint;
 use crate::sandbox::commands::{MAX_COMMAND, describe_command};
-use crate::sandbox::file_job::is_file_job;
+use crate::sandbox::members::{find_init_of, list_running};
 use crate::sandbox::{Sandbox, shorten};
 
 /// Lists the commands under way in a sandbox, oldest first.
@@ -30,16 +31,19 @@ pub(crate) async fn list_execs(host: &Host, which: &str) -> Result<Vec<ExecInfo>
     let mut followed = list_followed();
     let mut jobs = list_running_jobs(&sandbox).await?;
     followed.extend(list_followed());
-    jobs.retain(|job| !followed.contains(&job.job));
+    jobs.retain(|(_, job)| !followed.contains(&job.job));
     let mut execs: Vec<ExecInfo> = {
         let commands = sandbox.running_commands().lock();
         // A command without `control` has not started yet.
         let started = commands.iter().filter(|c| c.control.is_some());
         started.map(|c| c.describe(&sandbox.record.name)).collect()
     };
-    jobs.retain(|job| execs.iter().all(|exec| exec.key != job.job));
-    if !jobs.is_empty() {
-        execs.extend(describe_detached(&sandbox, &jobs).await?);
+    jobs.retain(|(_, job)| execs.iter().all(|exec| exec.key != job.job));
+    for own in jobs
+        .chunk_by(|a, b| a.0.service == b.0.service)
+        .collect::<Vec<_>>()
+    {
+        execs.extend(describe_detached(&sandbox, own).await?);
     }
     execs.sort_by_key(|exec| exec.started_ms);
     Ok(execs)
@@ -59,23 +63,18 @@ async fn list_sleeping_execs(host: &Host, sandbox: &Sandbox) -> Result<Vec<ExecI
     Ok(keys.into_iter().map(describe).collect())
 }
 
-async fn list_running_jobs(sandbox: &Sandbox) -> Result<Vec<JobInfo>> {
+async fn list_running_jobs(sandbox: &Sandbox) -> Result<Vec<(Member, JobInfo)>> {
     // Init answers only while it runs.
-    let runs = sandbox.state() == SandboxState::Running;
-    let Some(init) = sandbox.init().filter(|_| runs) else {
+    if sandbox.state() != SandboxState::Running {
         return Ok(Vec::new());
-    };
-    let mut jobs = init.list().await?;
-    jobs.retain(|job| job.status.is_none() && !is_file_job(&job.job));
-    Ok(jobs)
+    }
+    Ok(list_running(sandbox.list_members()).await?)
 }
 
-/// Describes jobs that no request follows, after a restore or a restart of the daemon.
-async fn describe_detached(sandbox: &Sandbox, jobs: &[JobInfo]) -> Result<Vec<ExecInfo>> {
-    let instance = sandbox.instance();
-    let instance = instance.ok_or_else(|| sandbox.describe_absence())?;
-    let processes = instance.list_processes().await?;
-    let describe = |job: &JobInfo| {
+/// Describes jobs of one container that no request follows, after a restore or a daemon's restart.
+async fn describe_detached(sandbox: &Sandbox, jobs: &[(Member, JobInfo)]) -> Result<Vec<ExecInfo>> {
+    let processes = jobs[0].0.instance.list_processes().await?;
+    let describe = |(_, job): &(Member, JobInfo)| {
         let process = processes.iter().find(|p| p.pid == job.pid)?;
         Some(ExecInfo {
             sandbox: sandbox.record.name.clone(),
@@ -98,9 +97,8 @@ pub(crate) async fn signal_exec(host: &Host, which: &str, key: &str, signal: u8)
     if sandbox.state() == SandboxState::Paused {
         return Err(sandbox.describe_pause());
     }
-    let init = sandbox
-        .init()
-        .ok_or_else(|| describe_unknown_exec(&sandbox, key))?;
+    let init = find_init_of(&sandbox.list_members(), key).await;
+    let init = init.ok_or_else(|| describe_unknown_exec(&sandbox, key))?;
     let sent = init.signal(key, i32::from(signal), SignalScope::Session);
     match sent.await {
         Err(SandboxError::Refused {

@@ -26,6 +26,8 @@ use crate::key::{FILE_JOB_PREFIX, generate_key};
 use crate::models::list_variables;
 use crate::operations::attach::{self, Attachments};
 use crate::operations::egress::apply_policy;
+use crate::operations::groups::plan::plan_group;
+use crate::operations::groups::start_order::start_new_group;
 use crate::operations::isolation::{add_need, choose_isolation, choose_memory};
 use crate::operations::lifecycle::discard_sandbox;
 use crate::operations::lifetimes::{announce_lifetime, begin_lifetime};
@@ -50,7 +52,7 @@ const MAX_REASON: usize = 1024;
 /// on this host.
 pub(crate) async fn create_sandbox(
     host: &Host,
-    request: CreateSandbox,
+    mut request: CreateSandbox,
     why: &str,
     report: Reporter,
 ) -> Result<SandboxInfo> {
@@ -60,7 +62,13 @@ pub(crate) async fn create_sandbox(
     attach::check_request(&request)?;
     let origin = Origin::of(&request.key, &request)?;
     let team = admit_to_team(host, &request.name).await?;
-    let image = host.images.obtain_image(&request.image, &report).await?;
+    let (group, image) = match Box::pin(plan_group(host, &mut request, &report)).await? {
+        Some((group, image)) => (Some(group), image),
+        None => (
+            None,
+            host.images.obtain_image(&request.image, &report).await?,
+        ),
+    };
     let workdir = Some(request.cwd.as_ref().unwrap_or(&image.cwd).clone());
     let workdir = workdir.filter(|dir| dir.len() > 1);
     let mut attachments = Attachments::prepare(host, &request, &image, &report).await?;
@@ -70,6 +78,8 @@ pub(crate) async fn create_sandbox(
         attachments.add_to(&mut record)?;
     }
     join_team(&mut record, team.as_ref());
+    let archives = group.map(|group| group.complete_record(&mut record, team.as_ref()));
+    let archives = archives.transpose()?.unwrap_or_default();
     add_need(host, &mut record)?;
     if let Some(policy) = policy {
         apply_policy(host, &mut record, policy).await?;
@@ -92,14 +102,21 @@ pub(crate) async fn create_sandbox(
         let epoch = state.epoch;
         let running = match &mut attachments {
             Some(mounts) => Box::pin(mounts.start(host, &sandbox, epoch, &report)).await,
-            None => host.launcher.start_fresh(&sandbox, epoch, &report).await,
+            None => {
+                host.launcher
+                    .start_fresh(&sandbox, epoch, &archives, &report)
+                    .await
+            }
         };
-        let init = state.running.insert(running?).init.clone();
+        let running = state.running.insert(running?);
         if let Some(dir) = &workdir {
-            make_workdir(&init, dir).await?;
+            make_workdir(&running.init, dir).await?;
         }
+        Box::pin(start_new_group(host, running, &report)).await?;
         host.publish_running(&sandbox, &state).await;
         let creation = FinishedCommand {
+            // The programs of a group run already, and may hold what no dump can keep.
+            must_commit: sandbox.record.spec.group.is_some(),
             rests_on: attachments.as_ref().map(Attachments::round),
             ..FinishedCommand::new("create".into(), String::new())
         };
@@ -113,7 +130,7 @@ pub(crate) async fn create_sandbox(
 }
 
 /// Makes the working directory if the image lacks it, as container engines do.
-async fn make_workdir(init: &InitClient, dir: &str) -> Result<()> {
+pub(super) async fn make_workdir(init: &InitClient, dir: &str) -> Result<()> {
     let id = generate_key(FILE_JOB_PREFIX);
     let argv = FILE_TOOL.into_iter().chain(["mkdir", dir]);
     let request = JobRequest {
@@ -308,11 +325,15 @@ pub(crate) fn check_sandbox_name(name: &str) -> Result<()> {
     )))
 }
 
-/// Refuses a user of the image as whom no command could start.
 fn choose_user(request: &CreateSandbox, image: &ImageInfo) -> Result<String> {
     if let Some(user) = &request.user {
         return Ok(user.clone());
     }
+    check_user(image).map(|()| image.user.clone())
+}
+
+/// Refuses a user of the image as whom no command could start.
+pub(super) fn check_user(image: &ImageInfo) -> Result<()> {
     let mut ids = image.user.split(':').flat_map(str::parse::<u64>);
     if ids.any(|id| id > u64::from(u16::MAX)) {
         return Err(HostError::invalid(format!(
@@ -322,7 +343,7 @@ fn choose_user(request: &CreateSandbox, image: &ImageInfo) -> Result<String> {
             u16::MAX
         )));
     }
-    Ok(image.user.clone())
+    Ok(())
 }
 
 fn build_spec(

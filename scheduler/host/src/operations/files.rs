@@ -38,6 +38,8 @@ pub(crate) struct Files {
     user: Option<String>,
     /// See [`FileQuery::as_root`].
     as_root: bool,
+    /// The checked name of a group's service.
+    service: Option<String>,
 }
 
 impl Files {
@@ -46,9 +48,11 @@ impl Files {
         which: &str,
         user: Option<String>,
         as_root: bool,
+        service: Option<&str>,
     ) -> Result<Self> {
         let sandbox = host.sandboxes.find(which)?;
         Ok(Self {
+            service: sandbox.record.name_service(service)?,
             host,
             sandbox,
             user,
@@ -107,7 +111,9 @@ impl Files {
             _alone = Some(self.sandbox.lock_small_writes().await);
         }
         let operation = if query.archive { "unpack" } else { "write" };
-        let description = shorten(&format!("({operation} {})", query.path), MAX_COMMAND);
+        let place = self.service.as_ref().map(|service| format!("[{service}] "));
+        let description = format!("{}({operation} {})", place.unwrap_or_default(), query.path);
+        let description = shorten(&description, MAX_COMMAND);
         let turn = FinishedCommand::of_work(checked_key(query.key.clone(), "write")?, description);
         if !query.defer && self.is_committed(&turn).await? {
             // A repeated request writes nothing. `None` discards the upload.
@@ -175,6 +181,7 @@ impl Files {
             argv: setup.build_argv(&arguments),
             env: setup.env,
             user: setup.user,
+            service: setup.service,
             key,
             ..ExecRequest::default()
         })?;
@@ -237,6 +244,7 @@ impl Files {
     async fn set_up_tool(&self, flag: Option<String>) -> FileResult<ToolSetup> {
         let mut setup = ToolSetup {
             user: self.user.clone(),
+            service: self.service.clone(),
             ..ToolSetup::default()
         };
         let needs_flags = self.as_root || flag.is_some();
@@ -245,16 +253,12 @@ impl Files {
         }
         setup.flags.extend(flag);
         if self.as_root {
-            let spec = &self.sandbox.record.spec;
-            let default = if spec.user.is_empty() {
-                "0"
-            } else {
-                &spec.user
-            };
+            let (user, env) = self.sandbox.record.find_defaults(self.service.as_deref())?;
+            let default = if user.is_empty() { "0" } else { user };
             let owner = setup.user.replace("0".into());
             (setup.flags).push(format!("--for={}", owner.as_deref().unwrap_or(default)));
             // Init would fill in root's home. With an empty one, the tool takes the owner's.
-            if !spec.env.iter().any(|var| var.starts_with("HOME=")) {
+            if !env.iter().any(|var| var.starts_with("HOME=")) {
                 setup.env.push("HOME=".into());
             }
         }

@@ -22,6 +22,7 @@ use crate::operations::create::{
     admit_new, admit_to_team, check_sandbox_name, join_team, register_name, register_sandbox,
 };
 use crate::operations::egress::{inherit_ledger, inherit_policy, list_writes_after};
+use crate::operations::groups::start_order::finish_restore;
 use crate::operations::isolation::{add_need, choose_isolation};
 use crate::operations::lifecycle::discard_sandbox;
 use crate::operations::lifetimes::inherit_lifetime;
@@ -32,7 +33,6 @@ use crate::operations::repeated::{
 };
 use crate::operations::verification::verify_checkpoint;
 use crate::progress::Reporter;
-use crate::sandbox::hooks::Hook;
 use crate::sandbox::origin::Origin;
 use crate::sandbox::record::SandboxRecord;
 use crate::sandbox::restore_plan::RestorePlan;
@@ -230,6 +230,10 @@ fn build_record(
         ..host.store.open_spec(manifest)?
     };
     if request.cpu_millis.is_some() {
+        if spec.group.is_some() {
+            let text = "a fork of a group keeps the CPU limits of its services; leave out --cpus";
+            return Err(HostError::invalid(text));
+        }
         spec.validate()?;
     }
     Ok(SandboxRecord {
@@ -335,7 +339,7 @@ async fn start_fork(
         .launcher
         .start_staged(fork, state.epoch, &manifest, (staged, None), report);
     let running = running.await?;
-    fork.run_hook(&running, Hook::OnRestore).await;
+    finish_restore(host, fork, &running).await;
     state.running = Some(running);
     state.previous = Some((Manifest::id_of(&manifest.encode()), manifest));
     host.publish_running(fork, state).await;

@@ -17,6 +17,7 @@ use tidepool_proto::tree::TreeNode;
 use tidepool_proto::{CheckpointId, ErrorKind, TreeId};
 use tidepool_scheduler_core::merge::{Merge, Versions, merge};
 
+use crate::backend::instance::refuse_merge;
 use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
@@ -59,6 +60,9 @@ pub(crate) async fn merge_sandbox(
     let other = host.sandboxes.find_or_learn(&request.from).await?;
     if other.id == sandbox.id {
         return Err(HostError::invalid("a sandbox cannot be merged into itself"));
+    }
+    if sandbox.record.spec.group.is_some() {
+        return Err(refuse_merge());
     }
     sandbox.wait_for_deferred_checkpoint().await;
     other.wait_for_deferred_checkpoint().await;

@@ -16,6 +16,7 @@ pub(crate) mod fallback;
 pub(crate) mod files;
 pub(crate) mod fork;
 pub(crate) mod give_up;
+pub(crate) mod groups;
 pub(crate) mod healing;
 pub(crate) mod history;
 pub(crate) mod isolation;

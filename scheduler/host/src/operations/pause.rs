@@ -6,6 +6,7 @@ use tidepool_scheduler_core::life_cycle::LifeEvent;
 use crate::clock::now_ms;
 use crate::error::{Context, Result};
 use crate::host::Host;
+use crate::operations::groups::start_order::finish_restore;
 use crate::sandbox::hooks::Hook;
 use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
@@ -57,7 +58,7 @@ pub(crate) async fn resume_sandbox(host: &Host, which: &str) -> Result<SandboxIn
         return Err(e.context(format!("{} stays paused", sandbox.record.name)));
     }
     if std::mem::take(&mut running.local.is_restore_hook_due) {
-        sandbox.run_hook(running, Hook::OnRestore).await;
+        finish_restore(host, &sandbox, running).await;
         sandbox.dir.save(&running.local)?;
     }
     Ok(sandbox.info())

@@ -24,12 +24,12 @@ use crate::metrics::METRICS;
 use crate::operations::checkpoint::{find_newest_checkpoint, take_checkpoint};
 use crate::operations::egress::list_writes_after;
 use crate::operations::exec::rerun::rerun_command;
+use crate::operations::groups::start_order::finish_restore;
 use crate::operations::pause::pause_instance;
 use crate::operations::quotas::QuotaShare;
 use crate::operations::repeated::{describe_repeated, verify_repeated};
 use crate::operations::verification::verify_checkpoint;
 use crate::progress::Reporter;
-use crate::sandbox::hooks::Hook;
 use crate::sandbox::limits::read_limits;
 use crate::sandbox::restore_plan::RestorePlan;
 use crate::sandbox::{Sandbox, TurnState};
@@ -492,7 +492,7 @@ impl<'a> Restore<'a> {
 
     async fn run_restore_hook(&self, state: &TurnState) {
         if let Some(running) = state.running.as_ref().filter(|r| !r.local.paused) {
-            self.sandbox.run_hook(running, Hook::OnRestore).await;
+            finish_restore(self.host, self.sandbox, running).await;
         }
     }
 

@@ -8,9 +8,10 @@ use tidepool_proto::teams::strip_team;
 use tidepool_proto::{Epoch, ErrorKind, ErrorReason};
 use tidepool_runtime::{InitClient, SandboxError};
 
-use crate::backend::instance::Instance;
+use crate::backend::instance::{Instance, Member};
 use crate::error::{HostError, Result};
 use crate::sandbox::limits::check_resizable;
+use crate::sandbox::members::{find_init_of, find_member, list_members};
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 
 /// How long the daemon may need to notice the end of init, once its connections have broken.
@@ -31,6 +32,26 @@ impl SandboxCopy {
             instance: running.instance.clone(),
             epoch: running.local.epoch,
         }
+    }
+
+    /// Makes `init` that of a service, whose name has been checked.
+    pub(crate) fn enter(mut self, service: Option<&str>) -> Self {
+        if let Some(member) = find_member(&*self.instance, service) {
+            self.init = member.init.clone();
+        }
+        self
+    }
+
+    /// Makes `init` that of the service which has a job.
+    pub(crate) async fn follow_job(mut self, key: &str) -> Self {
+        if let Some(init) = find_init_of(self.instance.list_services(), key).await {
+            self.init = init;
+        }
+        self
+    }
+
+    pub(crate) fn list_members(&self) -> Vec<Member> {
+        list_members(&self.instance, &self.init)
     }
 }
 

@@ -43,6 +43,8 @@ pub(crate) struct ToolSetup {
     pub(crate) user: Option<String>,
     pub(crate) flags: Vec<String>,
     pub(crate) env: Vec<String>,
+    /// A checked name. Without one, the tool runs in the default service.
+    pub(crate) service: Option<String>,
 }
 
 impl ToolSetup {
@@ -91,6 +93,7 @@ impl FileJob {
         // Like a command, the tool does not begin within a capture.
         let mut state = sandbox.lock_turn_state().await;
         let copy = SandboxCopy::of(sandbox.active_here(&mut state)?);
+        let copy = copy.enter(setup.service.as_deref());
         let spawned = copy.init.spawn(request).await;
         // The lock stays until the tool is listed, or an idle turn would take it for a process.
         let job = match spawned {
@@ -101,7 +104,10 @@ impl FileJob {
             }
         };
         let (reason, tools) = (Vec::new(), sandbox.file_tools().clone());
-        tools.0.lock().insert(id.clone(), job.pid);
+        // The list has the pids of one container.
+        if setup.service.is_none() || setup.service == sandbox.record.name_service(None)? {
+            tools.0.lock().insert(id.clone(), job.pid);
+        }
         Ok(Self {
             copy,
             id,

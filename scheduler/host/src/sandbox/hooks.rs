@@ -37,15 +37,22 @@ impl Hook {
 }
 
 impl Sandbox {
-    /// Runs a hook, if the sandbox has it and is not paused.
+    /// Runs a hook in each container that has it, unless the sandbox is paused.
     pub(crate) async fn run_hook(&self, running: &RunningSandbox, hook: Hook) {
-        let is_paused = self.info().state == SandboxState::Paused;
-        if is_paused || !running.instance.has_file(hook.program()).await {
+        if self.state() == SandboxState::Paused {
             return;
         }
+        for member in running.list_members() {
+            if member.instance.has_file(hook.program()).await {
+                self.run_hook_in(&member.init, hook).await;
+            }
+        }
+    }
+
+    async fn run_hook_in(&self, init: &InitClient, hook: Hook) {
         let name = &self.record.name;
         // Init enforces `MAX_TIME`, but is itself frozen while this host has no lease.
-        let done = tokio::time::timeout(MAX_TIME * 2, run_program(&running.init, hook.program()));
+        let done = tokio::time::timeout(MAX_TIME * 2, run_program(init, hook.program()));
         match done.await {
             Ok(Ok(Some(ExitStatus::Code(0)))) => {}
             Ok(Ok(status)) => tracing::info!(sandbox = %name, ?hook, ?status, "a hook failed"),

@@ -14,6 +14,7 @@ pub(crate) mod ignore_rules;
 mod life;
 pub(crate) mod limits;
 pub(crate) mod log_keeper;
+pub(crate) mod members;
 pub(crate) mod open_jobs;
 pub(crate) mod order;
 pub(crate) mod origin;
@@ -246,6 +247,9 @@ impl Sandbox {
         for volume in record.iter_written_volumes() {
             rules.exempt_dir(&volume.path);
         }
+        if record.spec.group.is_some() {
+            rules.apply_to_services();
+        }
         let sandbox = Self {
             sleep: SleepState::default(),
             model_requests: Arc::default(),
@@ -301,7 +305,8 @@ impl Sandbox {
             not_covered.push(format!("its processes: {NO_USER_NAMESPACE}"));
         }
         SandboxInfo {
-            services: Vec::new(),
+            services: (self.record.spec.group.as_ref())
+                .map_or_else(Vec::new, |plan| plan.describe_services()),
             id: self.id,
             name: self.record.name.clone(),
             image: self.record.image_name.clone(),

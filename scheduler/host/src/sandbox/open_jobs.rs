@@ -6,7 +6,7 @@
 //! their keys and results: otherwise a restore would let them run a second time. There is one
 //! exception: if the only open job can resume from files, its requests to the model capture files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tidepool_scheduler_core::capture_policy::ProcessChanges;
@@ -24,63 +24,99 @@ struct OpenJob {
     resume_key: Option<String>,
     /// Keeps interval checkpoints going while no request follows the job, as after a restore.
     checkpoints: Option<Arc<DropGuard>>,
+    /// Its service in a group, if that is known.
+    service: Option<String>,
 }
 
 /// The open jobs of one running sandbox, by their keys.
 #[derive(Debug, Default)]
-pub(crate) struct OpenJobs(BTreeMap<String, OpenJob>);
+pub(crate) struct OpenJobs {
+    by_key: BTreeMap<String, OpenJob>,
+    /// The services whose program was stopped or started since the last dump.
+    changed_services: BTreeSet<String>,
+}
 
 impl OpenJobs {
     /// Opens a job that a request follows. A job that is open already keeps `is_dumped`, but drops
     /// its `checkpoints`.
     pub(crate) fn insert(&mut self, key: String, resume_key: Option<String>) {
-        let job = self.0.entry(key).or_default();
+        let job = self.by_key.entry(key).or_default();
         (job.resume_key, job.checkpoints) = (resume_key, None);
     }
 
     /// Opens a job that no request follows.
     pub(crate) fn insert_unfollowed(&mut self, key: String, checkpoints: Arc<DropGuard>) {
-        self.0.entry(key).or_default().checkpoints = Some(checkpoints);
+        self.by_key.entry(key).or_default().checkpoints = Some(checkpoints);
     }
 
     /// Gives up an ended job's share in `checkpoints`, which stop with the last share. The job
     /// stays open for its result.
     pub(crate) fn mark_ended(&mut self, key: &str) {
-        if let Some(job) = self.0.get_mut(key) {
+        if let Some(job) = self.by_key.get_mut(key) {
             job.checkpoints = None;
         }
     }
 
     pub(crate) fn remove(&mut self, key: &str) {
-        self.0.remove(key);
+        self.by_key.remove(key);
     }
 
     /// Lists the keys of the jobs that cannot resume from files.
     pub(crate) fn list_unresumable(&self) -> Vec<String> {
-        let jobs = self.0.iter().filter(|(_, job)| job.resume_key.is_none());
+        let jobs = self
+            .by_key
+            .iter()
+            .filter(|(_, job)| job.resume_key.is_none());
         jobs.map(|(key, _)| key.clone()).take(MAX_LISTED).collect()
     }
 
     pub(crate) fn contains(&self, key: &str) -> bool {
-        self.0.contains_key(key)
+        self.by_key.contains_key(key)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.by_key.is_empty()
+    }
+
+    pub(crate) fn set_service(&mut self, key: &str, service: Option<String>) {
+        if let Some(job) = self.by_key.get_mut(key) {
+            job.service = service;
+        }
+    }
+
+    pub(crate) fn find_service(&self, key: &str) -> Option<&str> {
+        self.by_key.get(key)?.service.as_deref()
+    }
+
+    /// Makes the next turn dump a service.
+    pub(crate) fn mark_service_changed(&mut self, service: &str) {
+        self.changed_services.insert(service.to_owned());
+    }
+
+    /// A job of an unknown service counts for all.
+    pub(crate) fn needs_dump_of(&self, service: &str) -> bool {
+        let mut new = self.by_key.values().filter(|job| !job.is_dumped);
+        self.changed_services.contains(service)
+            || new.any(|job| job.service.as_deref().is_none_or(|own| own == service))
     }
 
     pub(crate) fn mark_dumped(&mut self) {
-        self.0.values_mut().for_each(|job| job.is_dumped = true);
+        self.changed_services.clear();
+        self.by_key
+            .values_mut()
+            .for_each(|job| job.is_dumped = true);
     }
 
     /// Notes that the last checkpoint has no process images.
     pub(crate) fn mark_dropped(&mut self) {
-        self.0.values_mut().for_each(|job| job.is_dumped = false);
+        self.by_key
+            .values_mut()
+            .for_each(|job| job.is_dumped = false);
     }
 
     /// Makes the next turn dump a job. Returns false if the job is not open.
     pub(crate) fn mark_changed(&mut self, key: &str) -> bool {
-        self.0
+        self.by_key
             .get_mut(key)
             .map(|job| job.is_dumped = false)
             .is_some()
@@ -88,25 +124,29 @@ impl OpenJobs {
 
     /// Returns whether the last process images hold all jobs.
     pub(crate) fn are_dumped(&self) -> bool {
-        self.0.values().all(|job| job.is_dumped)
+        self.by_key.values().all(|job| job.is_dumped)
     }
 
     pub(crate) fn needs_dump(&self, key: &str) -> bool {
-        self.0.get(key).is_some_and(|job| !job.is_dumped)
+        self.by_key.get(key).is_some_and(|job| !job.is_dumped)
     }
 
     /// Raises `alive` to the number of open jobs, ended ones included, and `born` to the number not
     /// yet dumped. An unknown count (`None`) stays unknown.
     pub(crate) fn add_to(&self, processes: &mut ProcessChanges) {
-        let new = self.0.values().filter(|job| !job.is_dumped).count() as u64;
-        processes.alive = processes.alive.map(|n| n.max(self.0.len() as u64));
+        let new = self.by_key.values().filter(|job| !job.is_dumped).count() as u64;
+        processes.alive = processes.alive.map(|n| n.max(self.by_key.len() as u64));
         processes.born = processes.born.map(|n| n.max(new));
     }
 
     /// Returns the `resume_key` of the only open job. The caller then drops the processes, which a
     /// second open job would need.
     pub(crate) fn find_resume_key(&self) -> Option<String> {
-        let only = self.0.values().next().filter(|_| self.0.len() == 1);
+        let only = self
+            .by_key
+            .values()
+            .next()
+            .filter(|_| self.by_key.len() == 1);
         only?.resume_key.clone()
     }
 }

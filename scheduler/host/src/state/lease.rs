@@ -93,11 +93,13 @@ impl HostLease {
         held.retain(|cgroup| {
             // The name of a sandbox's cgroup begins with its id.
             let name = cgroup.rsplit('/').next().unwrap_or_default();
-            let id = name.split('-').next();
+            let id = name.split(['-', '.']).next();
             let stays = !self.is_valid() || id.is_some_and(|id| locks.contains_key(OsStr::new(id)));
             let instance = name
                 .rsplit_once('-')
                 .map_or(name, |(instance, _host)| instance);
+            // The members of a group add a dot and their number to its name.
+            let instance = instance.split('.').next().unwrap_or(instance);
             if !stays && !pauses.contains_key(instance) {
                 thaw(cgroup);
             }
@@ -157,6 +159,7 @@ mod tests {
 
         let _mark = lease.mark_paused("a");
         lease.memory.note_frozen("host-1/a-1").unwrap();
+        lease.memory.note_frozen("host-1/a.0-1").unwrap();
         assert!(lease.release_held(expect("none")));
     }
 }

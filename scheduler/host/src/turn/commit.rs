@@ -143,11 +143,10 @@ pub(crate) async fn commit_turn(
         // A first checkpoint rests on its image, which must still be there; a later one on its
         // parent.
         if is_first {
-            let image_round = host
-                .images
-                .load_image_round(&record.image_name, record.image)
-                .await?;
-            attempt.round = attempt.round.lower(image_round);
+            for (name, image) in record.list_images() {
+                let image_round = host.images.load_image_round(name, image).await?;
+                attempt.round = attempt.round.lower(image_round);
+            }
         }
         match client.commit(attempt).await {
             Ok(()) => {

@@ -66,6 +66,10 @@ impl TurnControl for EndingTurn<'_> {
         !self.jobs.is_empty()
     }
 
+    fn has_unsaved_job(&self, service: &str) -> bool {
+        self.jobs.needs_dump_of(service)
+    }
+
     fn is_paused(&self) -> bool {
         self.sandbox.state() == SandboxState::Paused
     }

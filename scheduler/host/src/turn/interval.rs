@@ -61,9 +61,11 @@ async fn repeat_checkpoints(
             continue;
         };
         // This checkpoint is the last one that an ended job needs.
-        let jobs = running.init.list().await.unwrap_or_default();
-        for job in jobs.iter().filter(|job| job.status.is_some()) {
-            running.jobs.mark_ended(&job.job);
+        for member in running.list_members() {
+            let jobs = member.init.list().await.unwrap_or_default();
+            for job in jobs.iter().filter(|job| job.status.is_some()) {
+                running.jobs.mark_ended(&job.job);
+            }
         }
         let mut request = FinishedCommand::new(generate_key("interval"), "(interval)".into());
         let priority = Priority::new(Urgency::Bulk);

@@ -64,7 +64,7 @@ impl Sandbox {
             };
             tracing::info!(sandbox = %self.record.name, ?obstacle, "capturing a turn again");
             state.forget_observations();
-            let may_improve = obstacle == Obstacle::Collected || free_space_for_turn(host).await;
+            let may_improve = obstacle != Obstacle::DiskFull || free_space_for_turn(host).await;
             ended = self.try_end_turn(host, state, &command, None).await;
             if !may_improve {
                 break;

@@ -20,7 +20,8 @@ pub(crate) fn count_oom_kills(host: &HostContext, local: &LocalRecord) -> u64 {
 pub(crate) fn is_harmed_by_shortage(host: &HostContext, running: &RunningSandbox) -> bool {
     let local = &running.local;
     host.room.count_shortages() != running.seen_shortages
-        && (local.spec.memory_bytes).is_some_and(|limit| limit <= host.room.total_bytes)
+        && (local.spec.find_highest_memory_limit())
+            .is_some_and(|limit| limit <= host.room.total_bytes)
         && count_oom_kills(host, local) > local.oom_kills
 }
 

@@ -34,7 +34,9 @@ impl Sandbox {
         running: &mut RunningSandbox,
     ) -> Result<()> {
         // A thread that waits for a file of its image cannot be frozen.
-        host.images.local.wait_for_requests(self.record.image).await;
+        for (_, image) in self.record.list_images() {
+            host.images.local.wait_for_requests(image).await;
+        }
         let _freezer = host.lock_freezer(&self.dir.0).await?;
         running.instance.pause().await?;
         running.mark_paused(host);

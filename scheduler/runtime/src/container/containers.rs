@@ -147,7 +147,12 @@ impl Containers {
                 .await?;
             let (root, ids) = (layers.merged.clone(), record.ids);
             let files = FirstFiles::new(spec.hostname_or(name), spec.network);
-            blocking(move || run_as_root_inside(ids, || files.write(&root, is_new))).await?;
+            let hosts = (spec.member.as_ref().filter(|_| is_new)).map(|own| own.hosts.clone());
+            let write = move || {
+                files.write(&root, is_new)?;
+                hosts.map_or(Ok(()), |hosts| files.replace_names(&root, &hosts))
+            };
+            blocking(move || run_as_root_inside(ids, write)).await?;
             self.create_container(&record, spec, pipe_setup(spec, key)?)
                 .await
         };
@@ -165,7 +170,7 @@ impl Containers {
         let until = Instant::now() + INIT_START_TIME;
         loop {
             let netns = record.netns.clone();
-            match netns::connect(netns, tidepool_init::PORT).await {
+            match netns::connect(netns, record.init_port()).await {
                 Ok(_) => return Ok(()),
                 Err(e) if Instant::now() > until => {
                     return Err(SandboxError::Init(format!("it does not listen: {e}")));
@@ -232,9 +237,13 @@ impl Containers {
 
     /// Thaws all containers of a claim.
     pub async fn resume(&self, claim: &SandboxName) -> Result<()> {
-        for name in self.resources.list_members(claim)? {
-            self.undo_interrupted_dump(&name).await?;
-            self.set_frozen(&name, false).await?;
+        let members = self.resources.list_members(claim)?;
+        // All come first: a connection that has lost bytes may lead to another member.
+        for name in &members {
+            self.undo_interrupted_dump(name).await?;
+        }
+        for name in &members {
+            self.set_frozen(name, false).await?;
         }
         Ok(())
     }
@@ -311,8 +320,9 @@ impl Containers {
 
     /// Builds a client for the init of a sandbox, which may be frozen.
     pub fn build_init_client(&self, name: &SandboxName, key: &Key) -> Result<InitClient> {
-        let netns = self.resources.records.get(name)?.netns;
-        let dial = move || netns::connect(netns.clone(), tidepool_init::PORT);
+        let record = self.resources.records.get(name)?;
+        let (port, netns) = (record.init_port(), record.netns);
+        let dial = move || netns::connect(netns.clone(), port);
         Ok(InitClient::new(dial, *key))
     }
 

@@ -10,7 +10,8 @@ use crate::resources::record::Record;
 use crate::root::device_number::DEVICE_PATH;
 use crate::root::stage::Stage;
 use serde_json::{Value, json};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use tidepool_proto::api::groups::TmpfsMount;
 
 /// The path of init inside the sandbox.
 const INIT_PATH: &str = "/.tidepool/init";
@@ -87,6 +88,11 @@ fn build_mounts(
     user_namespace: UserNamespace,
     cgroups: &[CgroupMount],
 ) -> Vec<Value> {
+    let member = spec.member.as_deref();
+    let shm_size = match member.and_then(|own| own.shm_bytes) {
+        Some(bytes) => format!("size={bytes}"),
+        None => "size=524288k".into(),
+    };
     let mut mounts = vec![
         kernel_mount("/proc", "proc", &["nosuid", "noexec", "nodev"]),
         kernel_mount(
@@ -109,7 +115,7 @@ fn build_mounts(
         kernel_mount(
             "/dev/shm",
             "tmpfs",
-            &["nosuid", "noexec", "nodev", "mode=1777", "size=524288k"],
+            &["nosuid", "noexec", "nodev", "mode=1777", &shm_size],
         ),
     ];
     let bind_with = |source: &Path, target: &Path, options: &[&str]| {
@@ -140,11 +146,26 @@ fn build_mounts(
             "options": ["bind", "rprivate", "nodev", access],
         })
     }));
+    let first_own = mounts.len();
     mounts.extend(spec.mounts.iter().enumerate().map(|(index, m)| {
         let access = if m.read_only { "ro" } else { "rw" };
         bind_with(&stage.host_mount(index), &m.target, &[access])
     }));
+    if let Some(member) = member {
+        mounts.extend(member.tmpfs.iter().map(build_tmpfs));
+        // A mount would hide an earlier one below it.
+        let read_target = |mount: &Value| mount["destination"].as_str().map(PathBuf::from);
+        mounts[first_own..].sort_by_cached_key(read_target);
+    }
     mounts
+}
+
+fn build_tmpfs(tmpfs: &TmpfsMount) -> Value {
+    let mode = format!("mode={:o}", tmpfs.mode.unwrap_or(0o1777));
+    let size = tmpfs.size_bytes.map(|bytes| format!("size={bytes}"));
+    let mut options = vec!["nosuid", "nodev", &mode];
+    options.extend(size.as_deref());
+    kernel_mount(&tmpfs.target, "tmpfs", &options)
 }
 
 /// Lists the capabilities of init: those of its jobs, and the one that shields its memory from
@@ -181,6 +202,10 @@ pub(crate) fn build(
     if let Some(bytes) = spec.memory_bytes {
         resources["memory"] = json!({"limit": bytes});
     }
+    let path = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+    let port =
+        (record.member).map(|own| format!("{}={}", tidepool_init::PORT_VARIABLE, own.init_port));
+    let env = Vec::from_iter([path.to_owned()].into_iter().chain(port));
     // The kernel mounts a new `/proc` in a nested namespace only if nothing covers the old one.
     let covers_proc = !spec.nested_namespaces;
     json!({
@@ -189,7 +214,7 @@ pub(crate) fn build(
             "terminal": false,
             "user": {"uid": 0, "gid": 0},
             "args": [INIT_PATH],
-            "env": ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"],
+            "env": env,
             "cwd": "/",
             "capabilities": {
                 "bounding": capabilities,

@@ -23,7 +23,9 @@ impl SandboxSpec {
     /// Returns the settings that a spare container must have, if one can serve. It would show an
     /// outdated source of a mount, and its router would lack rules.
     pub fn for_spare(&self) -> Option<Self> {
-        (self.mounts.is_empty() && self.bound_dirs.is_empty() && !self.filtered).then(|| Self {
+        let is_single = self.group.is_none() && self.member.is_none();
+        let has_no_mounts = self.mounts.is_empty() && self.bound_dirs.is_empty();
+        (is_single && has_no_mounts && !self.filtered).then(|| Self {
             hostname: String::new(),
             env: Vec::new(),
             cwd: String::new(),

@@ -4,7 +4,7 @@
 //! - `upkeep` holds the routes of all sandboxes, and repairs them when the host changes;
 //! - `nat` makes one route, with the packet filters of `rules`; `resolver` serves its DNS;
 //! - `router` hands the traffic of a filtered sandbox to the host, and `gate` its handshakes;
-//! - `tap` makes the links of a microVM;
+//! - `tap` makes the links of a microVM, and `hub` those of a group;
 //! - `firewall`, `forwarding`, `host_routes`, `changes` and `resolv_conf` deal with the host;
 //! - `netns` and `tools` are their means.
 
@@ -13,6 +13,7 @@ pub(crate) mod firewall;
 mod forwarding;
 mod gate;
 mod host_routes;
+pub(crate) mod hub;
 mod nat;
 pub(crate) mod netns;
 pub(crate) mod resolv_conf;

@@ -4,7 +4,7 @@ use super::Resources;
 use crate::config::{Network, SandboxName};
 use crate::error::{Result, SandboxError, blocking};
 use crate::mount_table::unmount_all;
-use crate::network::netns;
+use crate::network::{hub, netns};
 use crate::processes::has_ended;
 use crate::resources::id_range::IdRange;
 use crate::resources::record::Record;
@@ -93,6 +93,7 @@ impl Resources {
             this.kill_processes(&record)?;
             Stage(&record.stage).remove()?;
             IdRange::release(&this.records.dir(&record.name));
+            hub::remove_spokes(&record.netns)?;
             netns::remove(&record.netns)
         })
         .await
@@ -114,11 +115,16 @@ impl Resources {
         // An interrupted start may have created the cgroup again.
         self.cgroups.kill_and_remove(&record.cgroup)?;
         Stage(&record.stage).remove()?;
-        if !record.is_vm {
+        if !record.is_vm && !record.is_group {
             unmount_all(&record.layers.merged)?;
             let _ = fs::remove_dir(&record.layers.merged);
         }
-        netns::remove(&record.netns)?;
+        if record.is_group {
+            hub::remove_spokes(&record.netns)?;
+        }
+        if record.member.is_none() {
+            netns::remove(&record.netns)?;
+        }
         // Remove the parent cgroup with the last sandbox, unless another one is being created.
         if let (Ok(_alone), Some((parent, _))) = (
             self.creating_cgroups.try_write(),

@@ -11,10 +11,17 @@ use crate::files::write_unsynced;
 use std::path::PathBuf;
 use std::{fs, io};
 
+impl SandboxName {
+    /// Returns the name that a member of this claim has.
+    pub fn name_member(&self, member: &str) -> Result<Self> {
+        Self::new(&format!("{self}.{member}"))
+    }
+}
+
 impl Resources {
     /// Adds a member to an existing claim, and returns the name under which to create the member.
     pub fn add_member(&self, claim: &SandboxName, member: &str) -> Result<SandboxName> {
-        let name = SandboxName::new(&format!("{claim}.{member}"))?;
+        let name = claim.name_member(member)?;
         self.records.get(claim)?;
         let dir = self.locate_members(claim);
         fs::create_dir_all(&dir).context(|| format!("cannot create {}", dir.display()))?;
@@ -23,7 +30,7 @@ impl Resources {
     }
 
     /// Lists the members that were created on a claim, even partly, and last the claim itself.
-    pub(crate) fn list_members(&self, claim: &SandboxName) -> Result<Vec<SandboxName>> {
+    pub fn list_members(&self, claim: &SandboxName) -> Result<Vec<SandboxName>> {
         let (dir, mut members) = (self.locate_members(claim), Vec::new());
         let cannot_read = || format!("cannot read {}", dir.display());
         let entries = match fs::read_dir(&dir) {

@@ -107,10 +107,14 @@ impl Resources {
         self.cgroups.remove_if_empty(&self.config.cgroup_parent);
     }
 
-    /// Counts the processes of a sandbox that this host's kernel killed for lack of memory.
-    pub fn count_oom_kills(&self, name: &SandboxName) -> Result<u64> {
-        let cgroup = self.records.get(name)?.cgroup;
-        Ok(self.cgroups.count_oom_kills(&cgroup))
+    /// Counts the processes of a claim that this host's kernel killed for lack of memory.
+    pub fn count_oom_kills(&self, claim: &SandboxName) -> Result<u64> {
+        let count = |name| {
+            Ok(self
+                .cgroups
+                .count_oom_kills(&self.records.get(name)?.cgroup))
+        };
+        self.list_members(claim)?.iter().map(count).sum()
     }
 
     /// Creates the record of a sandbox, and then its network namespace and its cgroups. A sandbox
@@ -135,7 +139,9 @@ impl Resources {
             let (layers, ids) = (layers.unwrap_or_default(), IdRange::claim(&bundle)?);
             let record = Record::new(&this.config, &name, &layers, &spec, ids);
             this.records.save(&record)?;
-            netns::create(&record.netns)?;
+            if record.member.is_none() {
+                netns::create(&record.netns)?;
+            }
             this.cgroups.create(&record.cgroup)?;
             Ok(record)
         })

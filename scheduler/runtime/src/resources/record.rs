@@ -3,10 +3,13 @@
 //! A record is written before its sandbox's kernel objects are created, and removed last. So a
 //! restarted daemon knows its sandboxes, and a clean-up after a crash finds everything.
 
-use crate::config::{Layers, Network, RuntimeConfig, SandboxName, SandboxSpec};
+use crate::config::{
+    INIT_PORTS_OF_GROUP, Layers, Network, RuntimeConfig, SandboxName, SandboxSpec,
+};
 use crate::error::{Context, Result, SandboxError};
 use crate::files::{read_json, write_atomically};
 use crate::mount_table::remove_tree;
+use crate::network::hub::locate_spoke;
 use crate::resources::id_range::IdRange;
 use serde::{Deserialize, Serialize};
 use std::fs;
@@ -39,6 +42,19 @@ pub(crate) struct Record {
     /// A microVM has no layers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_vm: bool,
+    /// The claim of a group has no layers either.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_group: bool,
+    /// Set for the container of a service. Its claim owns its network namespace and its route.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) member: Option<Member>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Member {
+    pub(crate) init_port: u16,
+    /// The position of the service that owns its network namespace.
+    pub(crate) network: usize,
 }
 
 /// Names a stage that never exists, for a sandbox of a release without stages.
@@ -58,15 +74,33 @@ impl Record {
         spec: &SandboxSpec,
         ids: IdRange,
     ) -> Self {
-        Self {
+        let record = Self {
             layers: layers.clone(),
             ids,
             network: spec.network,
             filtered: spec.filtered,
             is_vm: !spec.isolation.is_container(),
             criu_timeout: spec.criu_timeout(),
+            is_group: spec.group.is_some(),
             ..Self::of_name(config, name)
+        };
+        let Some(setup) = &spec.member else {
+            return record;
+        };
+        Self {
+            netns: locate_spoke(&Self::of_name(config, &setup.claim).netns, setup.network),
+            network: Network::None,
+            filtered: false,
+            member: Some(Member {
+                init_port: INIT_PORTS_OF_GROUP.start + setup.position as u16,
+                network: setup.network,
+            }),
+            ..record
         }
+    }
+
+    pub(crate) fn init_port(&self) -> u16 {
+        self.member.map_or(tidepool_init::PORT, |own| own.init_port)
     }
 
     /// Makes the part of a record that follows from the sandbox's name.
@@ -89,6 +123,8 @@ impl Record {
             network: Network::None,
             filtered: false,
             is_vm: false,
+            is_group: false,
+            member: None,
             criu_timeout: Duration::ZERO,
         }
     }

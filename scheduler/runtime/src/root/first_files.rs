@@ -2,7 +2,8 @@
 //! for a container, and the agent of a microVM inside.
 
 use super::device_number::install_library;
-use super::overlay::{remove_resolv_conf, write_network_files};
+use super::new_files::append_inside;
+use super::overlay::{remove_from_etc, write_network_files};
 use crate::config::Network;
 use crate::error::{Context, Result};
 use crate::network::resolv_conf;
@@ -36,9 +37,22 @@ impl FirstFiles {
         Ok(())
     }
 
+    /// Replaces the host name and the hosts file of the image, as container engines do.
+    pub(crate) fn replace_names(&self, root: &Path, hosts: &str) -> Result<()> {
+        for (name, text) in [
+            ("hostname", &*format!("{}\n", self.hostname)),
+            ("hosts", hosts),
+        ] {
+            remove_from_etc(root, name)?;
+            append_inside(root, &format!("etc/{name}"), text)
+                .context(|| format!("cannot write /etc/{name} in the sandbox"))?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn write_network_files(&self, root: &Path, is_new: bool) -> Result<()> {
         if is_new && !self.resolv_conf.is_empty() {
-            remove_resolv_conf(root)?;
+            remove_from_etc(root, "resolv.conf")?;
         }
         write_network_files(root, &self.hostname, &self.resolv_conf)
     }

@@ -247,16 +247,16 @@ pub(crate) fn write_network_files(root: &Path, hostname: &str, resolv: &str) -> 
     Ok(())
 }
 
-/// Removes the image's `/etc/resolv.conf` from a new sandbox. It describes the machine that built
-/// the image, so container engines hide it too.
-pub(crate) fn remove_resolv_conf(root: &Path) -> Result<()> {
+/// Removes a file of the image, such as `resolv.conf`, from a new sandbox. It describes the machine
+/// that built the image, so container engines hide it too.
+pub(crate) fn remove_from_etc(root: &Path, name: &str) -> Result<()> {
     let root = fs::File::open(root).context(|| "cannot open the sandbox's root".into())?;
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     let etc = rustix::fs::openat2(root, "etc", flags, Mode::empty(), resolve);
-    match etc.and_then(|etc| rustix::fs::unlinkat(etc, "resolv.conf", AtFlags::empty())) {
+    match etc.and_then(|etc| rustix::fs::unlinkat(etc, name, AtFlags::empty())) {
         Err(Errno::NOENT | Errno::NOTDIR | Errno::ISDIR | Errno::LOOP) => Ok(()),
-        removed => removed.context(|| "cannot replace /etc/resolv.conf in the sandbox".into()),
+        removed => removed.context(|| format!("cannot replace /etc/{name} in the sandbox")),
     }
 }
 
@@ -301,7 +301,7 @@ mod tests {
             fs::read_to_string(&path).expect("read")
         };
         std::os::unix::fs::symlink("../run/absent/stub", &path).expect("linked");
-        remove_resolv_conf(dir.path()).expect("removed");
+        remove_from_etc(dir.path(), "resolv.conf").expect("removed");
         assert!(start().starts_with("nameserver 10.77.0.1\n"));
         fs::write(&path, "search example.com\n").expect("written");
         assert_eq!(start(), "search example.com\n");

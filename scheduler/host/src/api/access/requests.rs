@@ -13,7 +13,7 @@ use tidepool_proto::api::{CreateSandbox, MountSpec};
 use tidepool_proto::teams::{qualify, qualify_image};
 
 use super::rules::{Payload, Rule};
-use crate::api::responses::MAX_REQUEST;
+use crate::api::responses::{MAX_CREATION, MAX_REQUEST};
 use crate::error::{HostError, Result};
 use crate::teams::grants::covers_mount;
 
@@ -46,7 +46,11 @@ pub(super) async fn confine_body(
     let Some(payload) = rule.payload else {
         return Ok(());
     };
-    let bytes = axum::body::to_bytes(std::mem::take(request.body_mut()), MAX_REQUEST).await;
+    let limit = match payload {
+        Payload::Sandbox => MAX_CREATION,
+        _ => MAX_REQUEST,
+    };
+    let bytes = axum::body::to_bytes(std::mem::take(request.body_mut()), limit).await;
     let bytes = bytes.map_err(describe_unreadable)?;
     let fields: Map<String, Value> = serde_json::from_slice(&bytes).map_err(describe_unreadable)?;
     let mut body = Value::Object(fields);
@@ -76,7 +80,15 @@ fn confine_fields(body: &mut Value, payload: Payload, team: &TeamInfo) -> Result
                 team,
             )?;
             rename(&mut body["name"], qualify);
-            rename(&mut body["image"], qualify_image);
+            match body.get_mut("group").filter(|group| !group.is_null()) {
+                Some(group) => {
+                    let services = find_field(group, "services")?.as_array_mut();
+                    for service in services.into_iter().flatten() {
+                        rename(find_field(service, "image")?, qualify_image);
+                    }
+                }
+                None => rename(&mut body["image"], qualify_image),
+            }
             for mount in list_items(body, "volumes") {
                 rename(find_field(mount, "name")?, qualify);
             }
@@ -112,7 +124,11 @@ fn list_items<'a>(body: &'a mut Value, field: &str) -> &'a mut [Value] {
 
 /// Refuses a list in place of an object. The handler would take its items as the fields.
 fn find_field<'a>(object: &'a mut Value, field: &str) -> Result<&'a mut Value> {
-    let missing = || describe_unreadable(format!("a mount is no object with the field {field}"));
+    let missing = || {
+        describe_unreadable(format!(
+            "one of its parts is no object with the field {field}"
+        ))
+    };
     object.get_mut(field).ok_or_else(missing)
 }
 

@@ -132,8 +132,12 @@ const RULES: &[Rule] = &[
     rule("POST", "/v1/sandboxes/{sandbox}/resume", Write),
     rule("POST", "/v1/sandboxes/{sandbox}/sleep", Write),
     rule("POST", "/v1/sandboxes/{sandbox}/stop", Write),
+    rule("GET", "/v1/sandboxes/{sandbox}/services", Read).raw(),
+    rule("POST", "/v1/sandboxes/{sandbox}/services/{service}/start", Write).raw(),
+    rule("POST", "/v1/sandboxes/{sandbox}/services/{service}/stop", Write).raw(),
 
     rule("POST", "/v1/sandboxes/{sandbox}/exec", Write).raw(),
+    rule("POST", "/v1/strict/sandboxes/{sandbox}/exec", Write).raw(),
     rule("GET", "/v1/sandboxes/{sandbox}/execs", Read),
     rule("GET", "/v1/sandboxes/{sandbox}/jobs", Read).raw(),
     rule("GET", "/v1/sandboxes/{sandbox}/logs", Read).raw(),

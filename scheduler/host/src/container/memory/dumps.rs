@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rustix::mount::{MountFlags, UnmountFlags};
 use tidepool_proto::ErrorKind;
+use tidepool_proto::api::groups::MAX_SERVICES;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::disks::failures::probe_disk;
@@ -27,6 +28,8 @@ use crate::state::state_dir::StagingDir;
 const SMALL_SHARE: u64 = 5;
 /// A dump is small if this many of its size fit into the part for small dumps.
 const SMALL_DUMPS: u64 = 8;
+/// The most by which the directories of a group exceed its images: each has room of its own.
+const GROUP_ROUNDING: u64 = MAX_SERVICES as u64 * (2 << 20);
 /// How long a dump or restore waits for others.
 const WAIT_TIME: Duration = Duration::from_secs(120);
 /// The same while the sandbox is frozen.
@@ -162,7 +165,24 @@ impl Dumps {
     /// # Errors
     /// Unavailable if other dumps keep the memory for too long, or the disk lacks space.
     pub(crate) async fn make_dir(&self, bytes: u64) -> Result<DumpDir> {
-        self.make_dir_within(WAIT_TIME, bytes).await
+        self.make_dir_within(WAIT_TIME, bytes, bytes).await
+    }
+
+    /// As [`Self::make_dir`], for a member of a group whose images have `all_bytes` together. They
+    /// all use one part of the budget, in which they fit, so that none waits for another.
+    pub(crate) async fn make_dir_among(
+        &self,
+        bytes: u64,
+        all_bytes: u64,
+        is_frozen: bool,
+    ) -> Result<DumpDir> {
+        let wait_time = if is_frozen {
+            FROZEN_WAIT_TIME
+        } else {
+            WAIT_TIME
+        };
+        let all_bytes = bytes.max(all_bytes + GROUP_ROUNDING);
+        self.make_dir_within(wait_time, bytes, all_bytes).await
     }
 
     /// Replaces an empty directory that turned out too small for images of `bytes`.
@@ -172,13 +192,18 @@ impl Dumps {
         }
         // Free the old directory first: old and new may not fit at once.
         drop(dir);
-        self.make_dir_within(FROZEN_WAIT_TIME, bytes).await
+        self.make_dir_within(FROZEN_WAIT_TIME, bytes, bytes).await
     }
 
-    async fn make_dir_within(&self, wait_time: Duration, bytes: u64) -> Result<DumpDir> {
-        let size = bytes.div_ceil(1 << 20).max(1);
-        let is_small = size <= self.small.size / SMALL_DUMPS;
-        let place = if is_small || size <= self.large.size {
+    async fn make_dir_within(
+        &self,
+        wait_time: Duration,
+        bytes: u64,
+        all_bytes: u64,
+    ) -> Result<DumpDir> {
+        let [size, all] = [bytes, all_bytes].map(|bytes| bytes.div_ceil(1 << 20).max(1));
+        let is_small = all <= self.small.size / SMALL_DUMPS;
+        let place = if is_small || all <= self.large.size {
             let reserved = self.reserve(size, is_small, wait_time).await?;
             self.make_memory_dir(size, reserved)?
         } else {

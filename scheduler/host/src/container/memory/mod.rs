@@ -10,7 +10,7 @@ pub(super) mod packs;
 mod page_servers;
 pub(super) mod pages;
 pub(super) mod shared_images;
-mod staged_images;
+pub(super) mod staged_images;
 
 use tidepool_runtime::Containers;
 

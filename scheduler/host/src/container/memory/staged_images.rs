@@ -17,6 +17,7 @@ use tidepool_proto::{DomainKey, TreeId};
 use tidepool_runtime::{LazyMemory, LazyPlan, LazyRestore, SandboxSpec, Shortcut, StoredImages};
 
 use crate::container::host::ContainerHost;
+use crate::container::memory::dumps::DumpDir;
 use crate::container::memory::old_inits::fetch_old_init;
 use crate::container::memory::pack_order::EarlierCheckpoint;
 use crate::container::memory::packs::CachingSource;
@@ -37,15 +38,49 @@ const FILL_AFTER: Duration = Duration::from_secs(60);
 /// The dump, as far as it was read for a plan.
 type Dump = DumpTree<CachingSource>;
 
+/// The process images of one container.
+pub(crate) struct ImageOrder<'a> {
+    pub(crate) processes: ProcessImage,
+    /// The container's limit.
+    pub(crate) memory_bytes: Option<u64>,
+    /// The digest of the init program that they were dumped with.
+    pub(crate) init: Option<&'a str>,
+    pub(crate) earlier: Option<EarlierCheckpoint>,
+    /// The images of its whole group, which are fetched at the same time.
+    pub(crate) group: Option<&'a ProcessImage>,
+}
+
+impl<'a> ImageOrder<'a> {
+    pub(crate) fn of_single(
+        manifest: &Manifest,
+        processes: &ProcessImage,
+        spec: &'a SandboxSpec,
+    ) -> Self {
+        let sandbox = manifest.sandbox;
+        Self {
+            processes: processes.clone(),
+            memory_bytes: spec.memory_bytes,
+            init: spec.init.as_deref(),
+            earlier: manifest.parent.map(|id| EarlierCheckpoint { sandbox, id }),
+            group: None,
+        }
+    }
+}
+
+/// Each file takes whole pages.
+fn count_extra_bytes(processes: &ProcessImage) -> u64 {
+    u64::from(processes.count) * IMAGE_ROUNDING + FIXED_IMAGES
+}
+
 impl ContainerHost {
     /// Returns the process images of a checkpoint, and how many bytes came from the store.
     #[tracing::instrument(level = "debug", skip_all)]
     pub(crate) async fn stage_images(
         &self,
-        manifest: &Manifest,
-        processes: &ProcessImage,
+        order: ImageOrder<'_>,
         report: &Reporter,
     ) -> Result<(Arc<StagedImages>, u64)> {
+        let processes = &order.processes;
         report.progress("fetching processes", 0, Some(processes.bytes));
         let slot = self.memory.shared_images.find_slot(processes.tree);
         let mut slot = slot.lock().await;
@@ -56,9 +91,9 @@ impl ContainerHost {
         let (images, fetched) = match slot.upgrade().filter(is_whole) {
             Some(images) => (images, 0),
             None => {
-                let fetched = self.fetch_images(manifest, processes).await;
+                let fetched = self.fetch_images(&order).await;
                 let (images, fetched) = fetched.context("restoring process images")?;
-                self.install_init(manifest, &images).await?;
+                self.install_init(order.init, &images).await?;
                 (Arc::new(images), fetched)
             }
         };
@@ -84,54 +119,55 @@ impl ContainerHost {
         }
     }
 
-    async fn fetch_images(
-        &self,
-        manifest: &Manifest,
-        processes: &ProcessImage,
-    ) -> Result<(StagedImages, u64)> {
-        // Each file takes whole pages.
-        let extra = u64::from(processes.count) * IMAGE_ROUNDING + FIXED_IMAGES;
-        if self.may_be_lazy(manifest, processes)?
-            && let Some(staged) = self.fetch_lazily(manifest, processes, extra).await?
+    /// Makes the directory for images that lack `left_out` bytes.
+    async fn make_dir(&self, order: &ImageOrder<'_>, left_out: u64) -> Result<DumpDir> {
+        let (own, dumps) = (&order.processes, &self.memory.dumps);
+        let bytes = own.bytes.saturating_sub(left_out) + count_extra_bytes(own);
+        match order.group {
+            Some(all) => {
+                let all_bytes = all.bytes + count_extra_bytes(all);
+                dumps.make_dir_among(bytes, all_bytes, false).await
+            }
+            None => dumps.make_dir(bytes).await,
+        }
+    }
+
+    async fn fetch_images(&self, order: &ImageOrder<'_>) -> Result<(StagedImages, u64)> {
+        let processes = &order.processes;
+        if self.may_be_lazy(order)
+            && let Some(staged) = self.fetch_lazily(order).await?
         {
             return Ok(staged);
         }
-        let dir = self.memory.dumps.make_dir(processes.bytes + extra).await?;
+        let dir = self.make_dir(order, 0).await?;
         let fetched = self.fetch_dump(processes.tree, dir.path()).await?;
         let (tree, lazy) = (processes.tree, None);
         Ok((StagedImages { dir, tree, lazy }, fetched))
     }
 
-    fn may_be_lazy(&self, manifest: &Manifest, processes: &ProcessImage) -> Result<bool> {
-        let spec = self.limits.complete(self.store.open_spec(manifest)?, 0);
+    fn may_be_lazy(&self, order: &ImageOrder<'_>) -> bool {
+        let processes = &order.processes;
         // Lazy processes share no pages, neither with each other nor with their next child.
-        let limit = spec.memory_bytes.unwrap_or(u64::MAX);
+        let limit = order.memory_bytes.unwrap_or(u64::MAX);
         let fits_twice = processes.bytes <= (limit - MAX_LAZY_MARGIN.min(limit / 4)) / 2;
-        Ok(self
-            .runtime
+        self.runtime
             .resources()
             .shortcuts()
             .is_on(Shortcut::LazyMemory)
             && processes.bytes >= self.lazy_memory_from
-            && fits_twice)
+            && fits_twice
     }
 
     /// Fetches the images without their large memory. Returns nothing if that is not worth it.
-    async fn fetch_lazily(
-        &self,
-        manifest: &Manifest,
-        processes: &ProcessImage,
-        extra_bytes: u64,
-    ) -> Result<Option<(StagedImages, u64)>> {
+    async fn fetch_lazily(&self, order: &ImageOrder<'_>) -> Result<Option<(StagedImages, u64)>> {
         let (packs, space) = (
             self.memory.page_servers.packs.clone(),
             self.disks.space.clone(),
         );
         let (source, key) = (packs.source(), self.store.key.clone());
         let fetched = source.fetcher.fetched();
-        let (tree, least_bytes) = (processes.tree, self.lazy_memory_from);
-        let sandbox = manifest.sandbox;
-        let earlier = manifest.parent.map(|id| EarlierCheckpoint { sandbox, id });
+        let (tree, least_bytes) = (order.processes.tree, self.lazy_memory_from);
+        let earlier = order.earlier;
         let planned = tokio::task::spawn_blocking(move || {
             let Some((dump, memory, left_out)) = plan_images(tree, source, &key, least_bytes)?
             else {
@@ -144,8 +180,7 @@ impl ContainerHost {
         let Some((dump, memory, left_out, claim)) = planned else {
             return Ok(None);
         };
-        let bytes = processes.bytes.saturating_sub(left_out) + extra_bytes;
-        let dir = self.memory.dumps.make_dir(bytes).await?;
+        let dir = self.make_dir(order, left_out).await?;
         let (key, dest) = (self.store.key.clone(), dir.path());
         let restored = tokio::task::spawn_blocking(move || dump.restore(&key, &dest));
         restored.await?.map_err(|e| restore_error(&e))?;
@@ -158,13 +193,13 @@ impl ContainerHost {
     }
 
     /// Makes sure that this host has the init program that the images were dumped with.
-    async fn install_init(&self, manifest: &Manifest, images: &StagedImages) -> Result<()> {
-        let Some(digest) = self.store.open_spec(manifest)?.init else {
+    async fn install_init(&self, digest: Option<&str>, images: &StagedImages) -> Result<()> {
+        let Some(digest) = digest else {
             return Ok(());
         };
         let inits = self.runtime.resources().inits();
-        if let Err(missing) = inits.install_from(&images.dir.path(), &digest)
-            && !fetch_old_init(&self.images, &self.store.key, inits, &digest).await?
+        if let Err(missing) = inits.install_from(&images.dir.path(), digest)
+            && !fetch_old_init(&self.images, &self.store.key, inits, digest).await?
         {
             return Err(HostError::from(missing).about_processes());
         }

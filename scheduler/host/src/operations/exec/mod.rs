@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_proto::api::*;
 use tidepool_proto::turn::{ExitStatus, RequestDigest};
 use tidepool_proto::{ErrorReason, TurnNo};
@@ -41,6 +42,7 @@ use crate::operations::sleep::use_sandbox;
 use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::commands::{RunningCommand, describe_command};
 use crate::sandbox::copy::SandboxCopy;
+use crate::sandbox::members::find_init_of;
 use crate::sandbox::sleep::Use;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::store::output::{CommandOutput, OutputSpool, output_event, send_journaled};
@@ -60,9 +62,13 @@ const EXIT_NO_EXEC: u8 = 126;
 pub(crate) async fn run_exec(
     host: Arc<Host>,
     sandbox: Arc<Sandbox>,
-    request: ExecRequest,
+    mut request: ExecRequest,
     mut tx: mpsc::Sender<ExecEvent>,
 ) {
+    match sandbox.record.name_service(request.service.as_deref()) {
+        Ok(service) => request.service = service,
+        Err(e) => return drop(tx.send(ExecEvent::Error { error: e.to_api() }).await),
+    }
     if request.background {
         let (to_gate, events) = mpsc::channel(QUEUED_EVENTS);
         let gate = StartGate {
@@ -73,7 +79,9 @@ pub(crate) async fn run_exec(
         };
         tokio::spawn(gate.run());
     }
-    let digest_key = (host.store.key).derive("tidepool v1 exec request", &sandbox.id.0);
+    let service = request.service.as_deref().unwrap_or_default();
+    let place = [&sandbox.id.0[..], service.as_bytes()].concat();
+    let digest_key = (host.store.key).derive("tidepool v1 exec request", &place);
     let exec = Exec {
         digest: RequestDigest(job_request(&request).digest(&digest_key)),
         sandbox: sandbox.clone(),
@@ -209,7 +217,12 @@ impl Exec {
 
     /// Returns the command line, for people.
     fn describe(&self) -> String {
-        describe_command(&self.request.argv)
+        let line = describe_command(&self.request.argv);
+        match &self.request.service {
+            // Idle turns know the file tool by the start of its line.
+            Some(service) if self.request.argv[0] != FILE_TOOL[0] => format!("[{service}] {line}"),
+            _ => line,
+        }
     }
 
     /// Starts the command, or attaches to it if it was started before.
@@ -219,7 +232,15 @@ impl Exec {
     ) -> Result<(SandboxCopy, StartedJob)> {
         let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
         let running = sandbox.active_here(&mut state)?;
-        let copy = SandboxCopy::of(running);
+        let service = self.request.service.as_deref();
+        if let Some(other) = running
+            .jobs
+            .find_service(key)
+            .filter(|s| Some(*s) != service)
+        {
+            return Err(used_key(key, &format!("it runs in the service {other}")));
+        }
+        let copy = SandboxCopy::of(running).enter(service);
         let is_new = !running.jobs.contains(key);
         self.update_command(|command| command.has_new_job = is_new);
         let variables = Vec::from_iter(running.egress.iter().flat_map(|e| e.list_variables()));
@@ -233,6 +254,7 @@ impl Exec {
         let job = match started {
             Ok(job) => {
                 running.jobs.insert(key.clone(), resume_key);
+                running.jobs.set_service(key, self.request.service.clone());
                 StartedJob::Runs(job)
             }
             Err(SandboxError::Refused { kind, text }) => match kind {
@@ -473,7 +495,8 @@ impl Exec {
     /// Sends the output of a job that another request follows. Its end comes from the journal.
     async fn read_along(&self) -> Infallible {
         let mut job = loop {
-            if let Some(init) = self.sandbox.init()
+            let members = self.sandbox.list_members();
+            if let Some(init) = find_init_of(&members, &self.request.key).await
                 && let Ok(job) = init.attach(&self.request.key, 0, 0).await
             {
                 break job;
@@ -531,7 +554,7 @@ enum StartedJob {
     Failed(u8, String),
 }
 
-fn exit_status(status: JobStatus, timed_out: bool) -> ExitStatus {
+pub(super) fn exit_status(status: JobStatus, timed_out: bool) -> ExitStatus {
     match status {
         _ if timed_out => ExitStatus::TimedOut,
         JobStatus::Code(code) => ExitStatus::Code(code as u8),

@@ -15,6 +15,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::key::{FILE_JOB_PREFIX, generate_key};
 use crate::metrics::METRICS;
+use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::store::output::{CommandOutput, OutputSpool};
 
@@ -32,7 +33,7 @@ pub(crate) async fn rerun_command(
 ) -> Result<()> {
     let running = sandbox.running_here(state)?;
     let variables = Vec::from_iter(running.egress.iter().flat_map(|e| e.list_variables()));
-    let init = running.init.clone();
+    let init = (SandboxCopy::of(running).enter(request.service.as_deref())).init;
     let ledger = (running.ledger()).inspect(|ledger| ledger.resume_command(&turn.key));
     // Init enforces `MAX_TIME`, but is frozen while this host has no lease.
     let ran = tokio::select! {

@@ -150,6 +150,7 @@ impl PendingRepairs {
         for client in &self.repairs.unix_clients {
             client.load(&queued)?.connect(sandbox, target.record.ids)?;
         }
-        tcp::rebuild_connections(sandbox, &self.repairs.tcp_connections, &queued)
+        let peers = tcp::Peers::of_one(sandbox, &target.bundle);
+        tcp::rebuild_connections(&peers, &self.repairs.tcp_connections, &queued)
     }
 }

@@ -4,7 +4,7 @@
 use super::files::cgroup_mounts;
 use super::files::removed_dirs::FoundDirs;
 use super::files::terminals::TerminalQueues;
-use super::files::{inotify_paths, listings, proc_files, removed_files};
+use super::files::{inotify_paths, listings, proc_files, removed_files, volume_files};
 use super::list::Repairs;
 use super::processes::main_threads;
 use super::processes::main_threads::FoundProcesses;
@@ -78,7 +78,13 @@ impl Survey {
         let socket_files = FoundFiles::find(&sandbox, record)?;
         let queues = unix_clients::find_queues(&sandbox, &socket_files.list_listeners())?;
         let queued = QueuedBytes::new(&target.images);
-        let tcp_connections = tcp::save_connections(&sandbox, &target.bundle, &queued)?;
+        let tcp_connections = if record.member.is_some() {
+            volume_files::refuse_lost_names(&sandbox)?;
+            // Its group saves them, after the dumps of all members.
+            Vec::new()
+        } else {
+            tcp::save_connections(&tcp::Peers::of_one(&sandbox, &target.bundle), &queued)?
+        };
         let mut clients = DetachedState {
             target: target.clone(),
             sandbox,

@@ -14,3 +14,4 @@ pub(crate) mod record_locks;
 pub(crate) mod removed_dirs;
 pub(crate) mod removed_files;
 pub(crate) mod terminals;
+pub(crate) mod volume_files;

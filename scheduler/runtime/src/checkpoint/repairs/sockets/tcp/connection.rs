@@ -19,6 +19,9 @@ pub(crate) enum Connection {
 pub(crate) struct End {
     /// `None` if its program has closed it.
     pub(super) holder: Option<Descriptor>,
+    /// In a group, the member of that descriptor, or else a member with the end's address.
+    #[serde(default, skip_serializing_if = "is_first")]
+    pub(super) member: usize,
     pub(super) address: SocketAddr,
     pub(super) peer: SocketAddr,
     /// The bytes that it has sent and that its peer has not read.
@@ -31,11 +34,16 @@ pub(crate) struct End {
     pub(super) reuses_port: bool,
 }
 
+fn is_first(member: &usize) -> bool {
+    *member == 0
+}
+
 impl End {
     /// Describes an end that its program has closed.
-    pub(super) fn closed(address: SocketAddr, peer: SocketAddr) -> Self {
+    pub(super) fn closed(member: usize, address: SocketAddr, peer: SocketAddr) -> Self {
         Self {
             holder: None,
+            member,
             address,
             peer,
             sent: Span::default(),

@@ -3,15 +3,15 @@
 //! The kernel's repair mode needs power over the network namespace, which only the host has.
 
 use super::connection::{Connection, End};
+use super::peers::{Holder, Peers};
 use super::queues::{pull_unsent, refill};
 use super::socket_state::{SYN_SENT, read_state};
-use crate::checkpoint::frozen::sandbox::FrozenSandbox;
 use crate::checkpoint::frozen::sockets::{
     count_unread, repeat_until, set_option, with_option, without_blocking,
 };
 use crate::checkpoint::repairs::sockets::queued_bytes::QueuedBytes;
 use rustix::io::Errno;
-use rustix::net::{AddressFamily, Shutdown, SocketFlags, SocketType};
+use rustix::net::Shutdown;
 use std::io;
 use std::os::fd::OwnedFd;
 
@@ -30,18 +30,17 @@ const AGREED_OPTIONS: [[u32; 2]; 3] = [[2, 65_464], [3, 10 << 16 | 10], [4, 0]];
 /// `tcp_repair_window` with closed windows. The probe at the end of the repair opens them.
 const CLOSED_WINDOWS: [u32; 5] = [FIRST_SEQUENCE, 0, 0, 0, FIRST_SEQUENCE];
 
-/// Rebuilds connections. The calling thread must be in the sandbox's network namespace.
 pub(crate) fn rebuild_connections(
-    sandbox: &FrozenSandbox,
+    peers: &Peers<'_>,
     connections: &[Connection],
     queued: &QueuedBytes,
 ) -> io::Result<()> {
     for connection in connections {
         let (rebuilt, end) = match connection {
-            Connection::Accepted(ends) => (rebuild_pair(sandbox, ends, queued), &ends[0]),
+            Connection::Accepted(ends) => (rebuild_pair(peers, ends, queued), &ends[0]),
             Connection::Waiting(client) => {
                 let bytes = queued.read(client.sent)?;
-                (connect_to_listener(sandbox, client, &bytes), client)
+                (connect_to_listener(peers, client, &bytes), client)
             }
         };
         rebuilt.map_err(|e| {
@@ -52,8 +51,8 @@ pub(crate) fn rebuild_connections(
     Ok(())
 }
 
-fn rebuild_pair(sandbox: &FrozenSandbox, ends: &[End; 2], queued: &QueuedBytes) -> io::Result<()> {
-    let sockets = [bind_end(sandbox, &ends[0])?, bind_end(sandbox, &ends[1])?];
+fn rebuild_pair(peers: &Peers<'_>, ends: &[End; 2], queued: &QueuedBytes) -> io::Result<()> {
+    let sockets = [bind_end(peers, &ends[0])?, bind_end(peers, &ends[1])?];
     for (socket, end) in sockets.iter().zip(ends) {
         for queue in [RECEIVE_QUEUE, SEND_QUEUE] {
             set_tcp_option(socket, libc::TCP_REPAIR_QUEUE, queue)?;
@@ -82,12 +81,8 @@ fn rebuild_pair(sandbox: &FrozenSandbox, ends: &[End; 2], queued: &QueuedBytes) 
 }
 
 /// Connects a client from its old address by an ordinary handshake, and sends its bytes.
-pub(super) fn connect_to_listener(
-    sandbox: &FrozenSandbox,
-    client: &End,
-    bytes: &[u8],
-) -> io::Result<()> {
-    let socket = bind_end(sandbox, client)?;
+pub(super) fn connect_to_listener(peers: &Peers<'_>, client: &End, bytes: &[u8]) -> io::Result<()> {
+    let socket = bind_end(peers, client)?;
     end_repair(&socket, client, REPAIR_OFF_SILENTLY)?;
     match without_blocking(&socket, || rustix::net::connect(&socket, &client.peer)) {
         Ok(()) | Err(Errno::INPROGRESS) => {}
@@ -103,17 +98,11 @@ pub(super) fn connect_to_listener(
 }
 
 /// Returns the socket of an end: unconnected, in repair mode, and bound to its address.
-fn bind_end(sandbox: &FrozenSandbox, end: &End) -> io::Result<OwnedFd> {
+fn bind_end(peers: &Peers<'_>, end: &End) -> io::Result<OwnedFd> {
+    let member = end.member;
     let socket = match end.holder {
-        Some(holder) => sandbox.duplicate(holder)?,
-        None => {
-            let family = if end.address.is_ipv4() {
-                AddressFamily::INET
-            } else {
-                AddressFamily::INET6
-            };
-            rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?
-        }
+        Some(descriptor) => peers.duplicate(Holder { member, descriptor })?,
+        None => peers.create_socket(member, end.address.ip())?,
     };
     // This also undoes the shutdown by which CRIU closes a socket.
     rustix::net::connect_unspec(&socket)?;

@@ -1,6 +1,7 @@
 //! Saves the inner TCP connections of a frozen sandbox, and leaves them as they were.
 
 use super::connection::{Connection, End};
+use super::peers::Peers;
 use super::queues::{acknowledge, drain, peek_unread, pull_unsent, refill};
 use super::rebuild::connect_to_listener;
 use super::socket_state::{
@@ -25,19 +26,17 @@ use std::time::{Duration, Instant};
 /// Limit of the time for all connections, of which a sandbox may have very many.
 const SAVE_TIME: Duration = Duration::from_secs(60);
 
-/// Saves all inner connections. The calling thread must be in the sandbox's network namespace.
+/// Saves all inner connections.
 pub(crate) fn save_connections(
-    sandbox: &FrozenSandbox,
-    bundle: &Path,
+    peers: &Peers<'_>,
     queued: &QueuedBytes,
 ) -> io::Result<Vec<Connection>> {
     let HeldSockets {
         connected,
         listeners,
-    } = HeldSockets::read(sandbox)?;
+    } = HeldSockets::read(peers)?;
     let mut saver = Saver {
-        sandbox,
-        bundle,
+        peers,
         queued,
         rest: connected,
         saved: Vec::new(),
@@ -49,24 +48,27 @@ pub(crate) fn save_connections(
         .values()
         .any(|held| !has_received_all(held.state))
         || listeners.iter().any(|listener| listener.waiting > 0);
-    let table = needs_table.then(|| read_table(sandbox)).transpose()?;
+    let table = needs_table.then(|| read_table(peers)).transpose()?;
     let table = table.unwrap_or_default();
     for listener in listeners.iter().filter(|listener| listener.waiting > 0) {
         saver.save_waiting(*listener, &table)?;
     }
     while let Some((addresses, held)) = saver.rest.pop_first() {
-        let port = addresses.peer.port();
-        let has_listener = listeners.iter().any(|listener| listener.port == port);
-        saver.save_single(held, table.get(&addresses.mirror()), has_listener)?;
+        let place = (peers.find_peer_network(addresses), addresses.peer.port());
+        let has_listener = (listeners.iter()).any(|own| (Some(own.network), own.port) == place);
+        let peer = table.get(&addresses.mirror());
+        saver.save_single((addresses, held), peer, has_listener)?;
     }
     Ok(saver.saved)
 }
 
 /// Counts the bytes in the queues of a sandbox's TCP sockets.
 pub(crate) fn count_queued_bytes(sandbox: &FrozenSandbox) -> io::Result<u64> {
-    let held = HeldSockets::read(sandbox)?.connected.into_values();
+    // Only a save needs the bundle.
+    let peers = Peers::of_one(sandbox, Path::new(""));
+    let held = HeldSockets::read(&peers)?.connected.into_values();
     let count = |held: HeldSocket| {
-        let socket = sandbox.duplicate(held.holder)?;
+        let socket = peers.duplicate(held.holder)?;
         Ok((count_unread(&socket)? + count_unsent(&socket)?) as u64)
     };
     held.map(count).sum()
@@ -77,8 +79,7 @@ fn has_received_all(state: u8) -> bool {
 }
 
 struct Saver<'a> {
-    sandbox: &'a FrozenSandbox,
-    bundle: &'a Path,
+    peers: &'a Peers<'a>,
     queued: &'a QueuedBytes,
     /// The sockets that are not saved yet.
     rest: BTreeMap<Addresses, HeldSocket>,
@@ -119,8 +120,8 @@ impl Saver<'_> {
 
     /// Saves one direction of a connection, and returns its sending end.
     fn save_sent(&self, from: &HeldSocket, to: &HeldSocket) -> io::Result<End> {
-        let sender = self.sandbox.duplicate(from.holder)?;
-        let receiver = self.sandbox.duplicate(to.holder)?;
+        let sender = self.peers.duplicate(from.holder)?;
+        let receiver = self.peers.duplicate(to.holder)?;
         if count_unsent(&sender)? > 0 {
             acknowledge(&receiver)?;
         }
@@ -136,7 +137,7 @@ impl Saver<'_> {
             bytes = peek_unread(&receiver)?;
         } else if unsent > 0 {
             // Not `pull_unsent`: the sender would fill its queue again after each dump.
-            bytes = guard_transit(self.sandbox, self.bundle, &[from.holder], || {
+            bytes = guard_transit(self.peers, &[from.holder], || {
                 let bytes = drain(&receiver, has_all)?;
                 refill(&sender, &bytes).map(|()| bytes)
             })?;
@@ -156,32 +157,33 @@ impl Saver<'_> {
         table: &BTreeMap<Addresses, TableEntry>,
     ) -> io::Result<()> {
         let waiting = table.iter().filter(|(addresses, entry)| {
-            addresses.own.port() == listener.port && entry.waits_for_accept()
+            (entry.network, addresses.own.port()) == (listener.network, listener.port)
+                && entry.waits_for_accept()
         });
         let mut holders = Vec::new();
         for (addresses, _) in waiting {
             let client = addresses.mirror();
             let is_open = table.get(&client).is_some_and(|entry| entry.has_descriptor);
+            let is_inner = self.peers.find_peer_network(*addresses).is_some();
             match self.rest.get(&client) {
                 Some(held) => holders.push(held.holder),
                 // A client of the host cannot connect again, so nothing is accepted.
-                None if is_open || !addresses.is_local() => return Ok(()),
+                None if is_open || !is_inner => return Ok(()),
                 None => {}
             }
         }
-        let (sandbox, bundle) = (self.sandbox, self.bundle);
-        let socket = sandbox.duplicate(listener.holder)?;
+        let (peers, queued) = (self.peers, self.queued);
+        let socket = peers.duplicate(listener.holder)?;
         let mut clients = Vec::new();
-        let queued = self.queued;
-        guard_transit(sandbox, bundle, &holders, || {
+        guard_transit(peers, &holders, || {
             for _ in 0..listener.waiting {
                 let accept = || rustix::net::accept_with(&socket, SocketFlags::CLOEXEC);
                 let accepted = match without_blocking(&socket, accept) {
                     Err(Errno::AGAIN) => break,
                     accepted => accepted?,
                 };
-                if let Some((client, bytes)) = self.take_client(accepted)? {
-                    connect_to_listener(sandbox, &client, &bytes)?;
+                if let Some((client, bytes)) = self.take_client(listener.network, accepted)? {
+                    connect_to_listener(peers, &client, &bytes)?;
                     // A full disk must fail the dump, not the connections.
                     clients.push(queued.append(&bytes).map(|sent| End { sent, ..client }));
                 }
@@ -194,7 +196,11 @@ impl Saver<'_> {
 
     /// Ends a connection that the host has accepted, and returns its client with the sent bytes.
     /// Returns nothing for one that was reset.
-    fn take_client(&mut self, accepted: OwnedFd) -> io::Result<Option<(End, Vec<u8>)>> {
+    fn take_client(
+        &mut self,
+        network: usize,
+        accepted: OwnedFd,
+    ) -> io::Result<Option<(End, Vec<u8>)>> {
         let own = read_address(&accepted)?;
         let peer = read_peer(&accepted, own);
         let (Some(peer), ESTABLISHED | CLOSE_WAIT) = (peer, read_state(&accepted)?) else {
@@ -206,24 +212,30 @@ impl Saver<'_> {
             l_linger: 0,
         };
         set_option(&accepted, libc::SOL_SOCKET, libc::SO_LINGER, reset)?;
-        let addresses = Addresses::new(peer, own);
+        let addresses = Addresses::new(network, peer, own);
         let Some(held) = self.rest.remove(&addresses) else {
             let bytes = drain(&accepted, || Ok(read_state(&accepted)? != ESTABLISHED))?;
-            return Ok(Some((End::closed(addresses.own, addresses.peer), bytes)));
+            return Ok(Some((self.describe_closed(addresses), bytes)));
         };
-        let client = self.sandbox.duplicate(held.holder)?;
+        let client = self.peers.duplicate(held.holder)?;
         let bytes = drain(&accepted, || Ok(count_unsent(&client)? == 0))?;
         Ok(Some((held.end, bytes)))
+    }
+
+    /// Describes the end with these addresses, which its program has closed.
+    fn describe_closed(&self, addresses: Addresses) -> End {
+        let network = self.peers.find_peer_network(addresses.mirror());
+        End::closed(network.unwrap_or(0), addresses.own, addresses.peer)
     }
 
     /// Saves a socket whose peer no process holds, unless that peer belongs to the host.
     fn save_single(
         &mut self,
-        held: HeldSocket,
+        (addresses, held): (Addresses, HeldSocket),
         peer: Option<&TableEntry>,
         has_listener: bool,
     ) -> io::Result<()> {
-        let socket = self.sandbox.duplicate(held.holder)?;
+        let socket = self.peers.duplicate(held.holder)?;
         if !has_received_all(held.state) {
             let is_greeting = peer.is_some_and(|peer| peer.state == SYN_RECEIVED)
                 && held.state == ESTABLISHED
@@ -244,10 +256,9 @@ impl Saver<'_> {
         if held.state == CLOSED && bytes.is_empty() {
             return Ok(());
         }
-        let addresses = Addresses::new(held.end.peer, held.end.address);
         let closed = End {
             sent: self.queued.append(&bytes)?,
-            ..End::closed(addresses.own, addresses.peer)
+            ..self.describe_closed(addresses.mirror())
         };
         self.push(Connection::Accepted([held.end, closed]))
     }

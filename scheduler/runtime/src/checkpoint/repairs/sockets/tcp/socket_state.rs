@@ -1,7 +1,8 @@
 //! Reads the state of TCP sockets for `save`: by descriptor, and from the kernel's table.
 
 use super::connection::End;
-use crate::checkpoint::frozen::sandbox::{Descriptor, FrozenSandbox, INIT_PID};
+use super::peers::{Holder, Peers};
+use crate::checkpoint::frozen::sandbox::INIT_PID;
 use crate::checkpoint::frozen::sockets::{get_option, has_event};
 use crate::checkpoint::repairs::sockets::queued_bytes::Span;
 use rustix::event::PollFlags;
@@ -28,28 +29,32 @@ pub(super) const CLOSING: u8 = 11;
 pub(super) struct Addresses {
     pub(super) own: SocketAddr,
     pub(super) peer: SocketAddr,
+    /// The network namespace, if both ends lie in one. Each has its own loopback.
+    pub(super) scope: Option<usize>,
 }
 
 impl Addresses {
-    pub(super) fn new(own: SocketAddr, peer: SocketAddr) -> Self {
+    /// `network` is the namespace of either end.
+    pub(super) fn new(network: usize, own: SocketAddr, peer: SocketAddr) -> Self {
         let [own, peer] = [own, peer].map(|at| SocketAddr::new(at.ip().to_canonical(), at.port()));
-        Self { own, peer }
+        let is_local = own.ip().is_loopback() || peer.ip().is_loopback() || peer.ip() == own.ip();
+        let scope = is_local.then_some(network);
+        Self { own, peer, scope }
     }
 
     pub(super) fn mirror(self) -> Self {
-        Self::new(self.peer, self.own)
-    }
-
-    /// Returns whether both addresses belong to the sandbox's network namespace.
-    pub(super) fn is_local(self) -> bool {
-        self.peer.ip().is_loopback() || self.peer.ip() == self.own.ip()
+        Self {
+            own: self.peer,
+            peer: self.own,
+            ..self
+        }
     }
 }
 
 /// A socket of a process that is or was connected.
 #[derive(Debug, Clone)]
 pub(super) struct HeldSocket {
-    pub(super) holder: Descriptor,
+    pub(super) holder: Holder,
     pub(super) state: u8,
     /// Without its bytes.
     pub(super) end: End,
@@ -58,7 +63,8 @@ pub(super) struct HeldSocket {
 /// A listening socket of a process.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Listener {
-    pub(super) holder: Descriptor,
+    pub(super) holder: Holder,
+    pub(super) network: usize,
     pub(super) port: u16,
     /// The number of connections that wait to be accepted.
     pub(super) waiting: u32,
@@ -72,26 +78,31 @@ pub(super) struct HeldSockets {
 }
 
 impl HeldSockets {
-    pub(super) fn read(sandbox: &FrozenSandbox) -> io::Result<Self> {
+    pub(super) fn read(peers: &Peers<'_>) -> io::Result<Self> {
         let mut this = Self::default();
-        let holders = sandbox.sockets.values().map(|holders| holders[0]);
-        for holder in holders.filter(|holder| holder.pid != INIT_PID) {
-            let socket = sandbox.duplicate(holder)?;
+        let holders = peers.0.iter().enumerate().flat_map(|(member, peer)| {
+            let descriptors = peer.sandbox.sockets.values().map(|holders| holders[0]);
+            descriptors.map(move |descriptor| Holder { member, descriptor })
+        });
+        for holder in holders.filter(|holder| holder.descriptor.pid != INIT_PID) {
+            let socket = peers.duplicate(holder)?;
             let option = |name| get_option::<i32>(&socket, libc::SOL_SOCKET, name);
             let is_internet = matches!(option(libc::SO_DOMAIN)?, libc::AF_INET | libc::AF_INET6);
             if is_internet && option(libc::SO_PROTOCOL)? == libc::IPPROTO_TCP {
-                this.add(holder, &socket)?;
+                this.add(peers, holder, &socket)?;
             }
         }
         Ok(this)
     }
 
-    fn add(&mut self, holder: Descriptor, socket: &OwnedFd) -> io::Result<()> {
+    fn add(&mut self, peers: &Peers<'_>, holder: Holder, socket: &OwnedFd) -> io::Result<()> {
+        let network = peers.find(holder.member)?.network;
         let info: libc::tcp_info = get_option(socket, libc::IPPROTO_TCP, libc::TCP_INFO)?;
         let (state, address) = (info.tcpi_state, read_address(socket)?);
         if state == LISTENING {
             self.listeners.push(Listener {
                 holder,
+                network,
                 port: address.port(),
                 waiting: info.tcpi_unacked,
             });
@@ -103,7 +114,8 @@ impl HeldSockets {
         let is_set = |name| get_option::<i32>(socket, libc::SOL_SOCKET, name).map(|on| on != 0);
         let expects_more = matches!(state, ESTABLISHED | FIN_WAIT_1 | FIN_WAIT_2);
         let end = End {
-            holder: Some(holder),
+            holder: Some(holder.descriptor),
+            member: holder.member,
             address,
             peer,
             sent: Span::default(),
@@ -113,9 +125,10 @@ impl HeldSockets {
             reuses_address: is_set(libc::SO_REUSEADDR)?,
             reuses_port: is_set(libc::SO_REUSEPORT)?,
         };
-        let addresses = Addresses::new(address, peer);
+        let addresses = Addresses::new(network, address, peer);
+        let is_inner = peers.find_peer_network(addresses).is_some();
         // A new connection may have the addresses of one that has ended.
-        if addresses.is_local() && (state != CLOSED || !self.connected.contains_key(&addresses)) {
+        if is_inner && (state != CLOSED || !self.connected.contains_key(&addresses)) {
             let held = HeldSocket { holder, state, end };
             self.connected.insert(addresses, held);
         }
@@ -156,6 +169,7 @@ pub(super) fn read_peer(socket: &OwnedFd, own: SocketAddr) -> Option<SocketAddr>
 /// A socket in the kernel's table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TableEntry {
+    pub(super) network: usize,
     pub(super) state: u8,
     /// False if it was closed, or not yet accepted.
     pub(super) has_descriptor: bool,
@@ -168,31 +182,35 @@ impl TableEntry {
     }
 }
 
-/// Reads all TCP sockets of a sandbox's network namespace, also the host's.
-pub(super) fn read_table(sandbox: &FrozenSandbox) -> io::Result<BTreeMap<Addresses, TableEntry>> {
+/// Reads all TCP sockets of the network namespaces, also the host's.
+pub(super) fn read_table(peers: &Peers<'_>) -> io::Result<BTreeMap<Addresses, TableEntry>> {
     let mut table = BTreeMap::new();
-    for name in ["net/tcp", "net/tcp6"] {
-        match fs::read_to_string(sandbox.proc_path(INIT_PID, name)?) {
-            Ok(text) => table.extend(text.lines().filter_map(parse_entry)),
-            // A kernel without IPv6.
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-            Err(e) => return Err(e),
+    let members = peers.0.iter().enumerate();
+    for (network, owner) in members.filter(|(member, peer)| peer.network == *member) {
+        for name in ["net/tcp", "net/tcp6"] {
+            match fs::read_to_string(owner.sandbox.proc_path(INIT_PID, name)?) {
+                Ok(text) => table.extend(text.lines().filter_map(|l| parse_entry(network, l))),
+                // A kernel without IPv6.
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                Err(e) => return Err(e),
+            }
         }
     }
     Ok(table)
 }
 
-fn parse_entry(line: &str) -> Option<(Addresses, TableEntry)> {
+fn parse_entry(network: usize, line: &str) -> Option<(Addresses, TableEntry)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let &[_, own, peer, state, queues, _, _, _, _, inode, ..] = fields.as_slice() else {
         return None;
     };
     let entry = TableEntry {
+        network,
         state: u8::from_str_radix(state, 16).ok()?,
         has_descriptor: inode != "0",
         unsent: usize::from_str_radix(queues.split_once(':')?.0, 16).ok()?,
     };
-    let addresses = Addresses::new(parse_address(own)?, parse_address(peer)?);
+    let addresses = Addresses::new(network, parse_address(own)?, parse_address(peer)?);
     Some((addresses, entry))
 }
 
@@ -219,7 +237,7 @@ mod tests {
     fn mapped_addresses_of_the_table_are_read_as_ipv4() {
         let line = "1: 0000000000000000FFFF00000100007F:1F90 0000000000000000FFFF00000200007F:0400 \
                     01 00000010:00000005 00:00000000 00000000 0 0 0 1";
-        let (addresses, entry) = parse_entry(line).expect("parsed");
+        let (addresses, entry) = parse_entry(0, line).expect("parsed");
         assert_eq!(addresses.own.to_string(), "127.0.0.1:8080");
         assert_eq!(addresses.peer.to_string(), "127.0.0.2:1024");
         assert!(entry.waits_for_accept());

@@ -3,6 +3,7 @@
 //! If the bytes do not get back, the connection is reset: its programs then see an error instead of
 //! a stream with a gap. A note on disk does the same after the death of the daemon.
 
+use super::peers::{Holder, Peers};
 use crate::checkpoint::frozen::sandbox::{Descriptor, FrozenSandbox};
 use std::fs;
 use std::io;
@@ -13,18 +14,27 @@ const NOTE: &str = "tcp-in-transit.json";
 
 /// Runs `work`, which takes bytes out of the connections of `holders` and puts them back.
 pub(super) fn guard_transit<T>(
-    sandbox: &FrozenSandbox,
-    bundle: &Path,
-    holders: &[Descriptor],
+    peers: &Peers<'_>,
+    holders: &[Holder],
     work: impl FnOnce() -> io::Result<T>,
 ) -> io::Result<T> {
-    let note = bundle.join(NOTE);
-    fs::write(&note, serde_json::to_vec(holders)?)?;
+    let mut noted = Vec::new();
+    for (member, peer) in peers.0.iter().enumerate() {
+        let own = holders.iter().filter(|holder| holder.member == member);
+        let own = Vec::from_iter(own.map(|holder| holder.descriptor));
+        if !own.is_empty() {
+            fs::write(peer.bundle.join(NOTE), serde_json::to_vec(&own)?)?;
+            noted.push((peer, own));
+        }
+    }
     let result = work();
     if result.is_err() {
-        reset_all(sandbox, holders);
+        for (peer, own) in &noted {
+            reset_all(peer.sandbox, own);
+        }
     }
-    fs::remove_file(&note).and(result)
+    let mut notes = noted.iter().map(|(peer, _)| peer.bundle.join(NOTE));
+    notes.try_for_each(fs::remove_file).and(result)
 }
 
 /// Resets the connections that a daemon had in transit when it died. `read_sandbox` is called only

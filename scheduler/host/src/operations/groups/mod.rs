@@ -1,0 +1,10 @@
+//! The operations that only groups have. The back end runs their containers; these files run the
+//! programs in them.
+//!
+//! [`plan`] completes the request for a new group, [`start_order`] brings its services up, and
+//! [`requests`] lists, stops and starts them later. [`program`] speaks to the init of one service.
+
+pub(crate) mod plan;
+mod program;
+pub(crate) mod requests;
+pub(super) mod start_order;

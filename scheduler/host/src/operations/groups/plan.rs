@@ -1,0 +1,208 @@
+//! Completes the request for a group with the settings of its images, and with limits.
+//! `create.rs` calls this.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use tidepool_fs::NullSink;
+use tidepool_proto::api::groups::{Group, MAX_GROUP_ARCHIVE_BYTES, Service};
+use tidepool_proto::api::teams::TeamSettings;
+use tidepool_proto::api::{CreateSandbox, ImageInfo};
+use tidepool_proto::needs;
+use tidepool_runtime::SandboxSpec;
+use tidepool_scheduler_core::groups::{GroupSpec, check_group, find_default};
+
+use crate::backend::VolumeArchive;
+use crate::error::{Context, HostError, Result};
+use crate::host::Host;
+use crate::images::joined::join_images;
+use crate::operations::create::check_user;
+use crate::progress::Reporter;
+use crate::sandbox::record::SandboxRecord;
+
+/// Each checkpoint holds the specification, together with notes.
+const MAX_SPEC_BYTES: usize = 60 << 10;
+/// The lowest limits of a container, and the highest of a sandbox.
+const MIN_CPU_MILLIS: u32 = 100;
+const MAX_PIDS: u32 = 1 << 22;
+
+pub(crate) struct PlannedGroup {
+    plan: GroupSpec,
+    archives: Vec<VolumeArchive>,
+    /// The request has a limit of memory, and one of CPU time.
+    has_limits: (bool, bool),
+}
+
+/// Checks what can be checked without any image.
+pub(crate) fn check_request(request: &CreateSandbox) -> Result<()> {
+    let Some(group) = &request.group else {
+        return Ok(());
+    };
+    if !request.image.is_empty() || request.run_entrypoint {
+        let text = "a group takes neither an image nor run_entrypoint: each service has an image, \
+                    and runs its program";
+        return Err(HostError::invalid(text));
+    }
+    if !request.volumes.is_empty() || !request.image_mounts.is_empty() {
+        let text =
+            "a group can have neither --volume nor --mount-image; give it volumes of its own";
+        return Err(HostError::invalid(text));
+    }
+    check_group(group).map_err(HostError::invalid)
+}
+
+/// Takes the group out of a request. Also returns the image that stands for the group: that of its
+/// default service, with the settings of that service and the files of all.
+pub(crate) async fn plan_group(
+    host: &Host,
+    request: &mut CreateSandbox,
+    report: &Reporter,
+) -> Result<Option<(PlannedGroup, ImageInfo)>> {
+    check_request(request)?;
+    let Some(mut group) = request.group.take() else {
+        return Ok(None);
+    };
+    let archives = take_archives(&mut group)?;
+    let mut images = Vec::new();
+    for service in &mut group.services {
+        let doing = format!("service {}", service.name);
+        let image = host.images.obtain_image(&service.image, report).await;
+        let image = image.context(&doing)?;
+        complete_service(service, &image).context(&doing)?;
+        images.push(image);
+    }
+    let default = find_default(&group);
+    let service = &mut group.services[default];
+    let mut image = ImageInfo {
+        env: std::mem::take(&mut service.env),
+        cwd: service.cwd.take().unwrap_or_default(),
+        user: service.user.take().unwrap_or_default(),
+        ..images[default].clone()
+    };
+    let images = images.iter().map(|image| image.tree).collect();
+    let plan = GroupSpec { group, images };
+    image.tree = join_images(&host.store, &plan, NullSink).await?;
+    let planned = PlannedGroup {
+        plan,
+        archives,
+        has_limits: (request.memory_bytes.is_some(), request.cpu_millis.is_some()),
+    };
+    Ok(Some((planned, image)))
+}
+
+fn take_archives(group: &mut Group) -> Result<Vec<VolumeArchive>> {
+    let (mut archives, mut bytes) = (Vec::new(), 0);
+    for volume in &mut group.volumes {
+        let Some(text) = volume.archive.as_mut().map(std::mem::take) else {
+            continue;
+        };
+        let volume = volume.name.clone();
+        let tar = STANDARD.decode(text).map_err(|e| {
+            HostError::invalid(format!(
+                "the archive of the volume {volume} is not base64: {e}"
+            ))
+        })?;
+        bytes += tar.len();
+        let tar = tar.into();
+        archives.push(VolumeArchive { volume, tar });
+    }
+    if bytes > MAX_GROUP_ARCHIVE_BYTES {
+        return Err(HostError::invalid(format!(
+            "the archives of a group may have {} MiB; copy more with `tidepool cp`",
+            MAX_GROUP_ARCHIVE_BYTES >> 20
+        )));
+    }
+    Ok(archives)
+}
+
+fn complete_service(service: &mut Service, image: &ImageInfo) -> Result<()> {
+    let command = service.command.take();
+    service.command = Some(match service.entrypoint.take() {
+        Some(entrypoint) => [entrypoint, command.unwrap_or_default()].concat(),
+        None => [
+            image.entrypoint.clone(),
+            command.unwrap_or(image.cmd.clone()),
+        ]
+        .concat(),
+    });
+    service.image.clone_from(&image.name);
+    service.env = [&image.env[..], &service.env[..]].concat();
+    service.cwd.get_or_insert_with(|| image.cwd.clone());
+    if service.user.is_none() {
+        check_user(image)?;
+        service.user = Some(image.user.clone());
+    }
+    Ok(())
+}
+
+impl PlannedGroup {
+    /// Makes the record of a single container that of the group. Its limits become the defaults of
+    /// the services. Returns the first contents of the volumes.
+    pub(crate) fn complete_record(
+        mut self,
+        record: &mut SandboxRecord,
+        team: Option<&TeamSettings>,
+    ) -> Result<Vec<VolumeArchive>> {
+        let defaults = self.choose_defaults(&record.spec, team);
+        for service in &mut self.plan.group.services {
+            service.memory_bytes = service.memory_bytes.or(defaults.memory_bytes);
+            service.pids = service.pids.or(defaults.pids);
+            service.cpu_millis = service.cpu_millis.or(defaults.cpu_millis);
+            check_service(service).context(format!("service {}", service.name))?;
+        }
+        let (spec, services) = (&mut record.spec, self.plan.services().iter());
+        let add_memory = |all: u64, own: &Service| Some(all.saturating_add(own.memory_bytes?));
+        let add_pids = |all: u32, own: &Service| Some(MAX_PIDS.min(all + own.pids?));
+        let add_cpus = |all: u32, own: &Service| Some(all.saturating_add(own.cpu_millis?));
+        spec.memory_bytes = services.clone().try_fold(0, add_memory);
+        spec.pids = services.clone().try_fold(0, add_pids);
+        spec.cpu_millis = services.clone().try_fold(0, add_cpus);
+        spec.group = Some(Box::new(self.plan));
+        spec.validate()?;
+        let bytes = serde_json::to_vec(spec)
+            .map_err(HostError::caused_by)?
+            .len();
+        if bytes > MAX_SPEC_BYTES {
+            return Err(HostError::invalid(format!(
+                "the settings of the group have {bytes} bytes, and {MAX_SPEC_BYTES} are possible; \
+                 move long variables and commands into files"
+            )));
+        }
+        if !record.needs.iter().any(|need| need == needs::GROUPS) {
+            record.needs.push(needs::GROUPS.into());
+        }
+        Ok(self.archives)
+    }
+
+    /// Limits that nobody has asked for must fit a team's quota together.
+    fn choose_defaults(&self, one: &SandboxSpec, team: Option<&TeamSettings>) -> SandboxSpec {
+        let (mut defaults, count) = (one.clone(), self.plan.services().len() as u64);
+        if let Some(quota) = team.and_then(|team| team.memory_bytes)
+            && !self.has_limits.0
+        {
+            let share = (quota / count).max(one.min_memory_bytes());
+            defaults.memory_bytes = one.memory_bytes.map(|bytes| bytes.min(share));
+        }
+        if let Some(quota) = team.and_then(|team| team.cpu_millis)
+            && !self.has_limits.1
+        {
+            let share = u32::try_from(quota / count).unwrap_or(u32::MAX);
+            defaults.cpu_millis = (one.cpu_millis).map(|own| own.min(share.max(MIN_CPU_MILLIS)));
+        }
+        defaults
+    }
+}
+
+/// Applies the limits that every container has.
+fn check_service(service: &Service) -> Result<()> {
+    let spec = SandboxSpec {
+        hostname: service.hostname.clone().unwrap_or_default(),
+        env: service.env.clone(),
+        cwd: service.cwd.clone().unwrap_or_default(),
+        user: service.user.clone().unwrap_or_default(),
+        memory_bytes: service.memory_bytes,
+        pids: service.pids,
+        cpu_millis: service.cpu_millis,
+        ..SandboxSpec::default()
+    };
+    Ok(spec.validate()?)
+}

@@ -1,0 +1,126 @@
+//! Chooses the container of a request. A group has one for each service, and every other sandbox
+//! has one without a name.
+
+use std::sync::Arc;
+
+use tidepool_proto::TreeId;
+use tidepool_proto::api::groups::Service;
+use tidepool_runtime::{InitClient, JobInfo, SandboxError};
+use tidepool_scheduler_core::groups::{find_default, find_service};
+
+use crate::backend::instance::{Instance, Member};
+use crate::error::{HostError, Result};
+use crate::sandbox::file_job::is_file_job;
+use crate::sandbox::record::SandboxRecord;
+use crate::sandbox::{RunningSandbox, Sandbox};
+
+impl SandboxRecord {
+    /// Finds the service that a request means. A sandbox that is no group has none.
+    pub(crate) fn choose_service(&self, wanted: Option<&str>) -> Result<Option<&Service>> {
+        let name = &self.name;
+        let (plan, wanted) = match (&self.spec.group, wanted) {
+            (None, None) => return Ok(None),
+            (None, Some(_)) => {
+                let text = format!("{name} is no group, and so has no services");
+                return Err(HostError::invalid(text));
+            }
+            (Some(plan), None) => return Ok(plan.services().get(find_default(&plan.group))),
+            (Some(plan), Some(wanted)) => (plan, wanted),
+        };
+        let Some(position) = find_service(&plan.group, wanted) else {
+            let names = Vec::from_iter(plan.services().iter().map(|own| own.name.as_str()));
+            return Err(HostError::invalid(format!(
+                "{name} has no service \"{wanted:.80}\"; its services are {}",
+                names.join(", ")
+            )));
+        };
+        Ok(plan.services().get(position))
+    }
+
+    /// As [`Self::choose_service`], but returns the name.
+    pub(crate) fn name_service(&self, wanted: Option<&str>) -> Result<Option<String>> {
+        Ok(self.choose_service(wanted)?.map(|own| own.name.clone()))
+    }
+
+    /// Returns the user and the variables with which commands start in a service.
+    pub(crate) fn find_defaults(&self, wanted: Option<&str>) -> Result<(&str, &[String])> {
+        let default = self.choose_service(None)?.map(|own| &own.name);
+        Ok(match self.choose_service(wanted)? {
+            Some(own) if Some(&own.name) != default => {
+                (own.user.as_deref().unwrap_or(""), &own.env[..])
+            }
+            _ => (self.spec.user.as_str(), &self.spec.env[..]),
+        })
+    }
+
+    /// Lists the images on which its containers run, each with its name.
+    pub(crate) fn list_images(&self) -> Vec<(&str, TreeId)> {
+        let Some(plan) = &self.spec.group else {
+            return vec![(self.image_name.as_str(), self.image)];
+        };
+        let names = plan.services().iter().map(|own| own.image.as_str());
+        names.zip(plan.images.iter().copied()).collect()
+    }
+}
+
+/// `init` is that of the instance itself.
+pub(crate) fn list_members(instance: &Arc<dyn Instance>, init: &InitClient) -> Vec<Member> {
+    match instance.list_services() {
+        [] => vec![Member {
+            service: None,
+            init: init.clone(),
+            instance: instance.clone(),
+        }],
+        services => services.to_vec(),
+    }
+}
+
+/// Finds a service of a group. Returns nothing for other sandboxes, and without a name.
+pub(crate) fn find_member<'a>(
+    instance: &'a dyn Instance,
+    name: Option<&str>,
+) -> Option<&'a Member> {
+    let mut services = instance.list_services().iter();
+    services.find(|member| member.service.as_deref() == name)
+}
+
+/// Finds the init that has a job. If none has it, the result is an init that says so.
+pub(crate) async fn find_init_of(members: &[Member], key: &str) -> Option<InitClient> {
+    let (last, others) = members.split_last()?;
+    for member in others {
+        if member.init.describe(key).await.is_ok() {
+            return Some(member.init.clone());
+        }
+    }
+    Some(last.init.clone())
+}
+
+/// Lists the running commands, each with its container.
+pub(crate) async fn list_running(
+    members: Vec<Member>,
+) -> Result<Vec<(Member, JobInfo)>, SandboxError> {
+    let mut running = Vec::new();
+    for member in members {
+        for job in member.init.list().await? {
+            if job.status.is_none() && !is_file_job(&job.job) {
+                running.push((member.clone(), job));
+            }
+        }
+    }
+    Ok(running)
+}
+
+impl RunningSandbox {
+    pub(crate) fn list_members(&self) -> Vec<Member> {
+        list_members(&self.instance, &self.init)
+    }
+}
+
+impl Sandbox {
+    /// Lists the containers that run here, without waiting for a turn.
+    pub(crate) fn list_members(&self) -> Vec<Member> {
+        let public = self.public.lock();
+        let running = public.instance.as_ref().zip(public.init.as_ref());
+        running.map_or_else(Vec::new, |(instance, init)| list_members(instance, init))
+    }
+}

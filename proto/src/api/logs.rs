@@ -22,7 +22,7 @@ pub struct LogQuery {
     /// Only the output of the command with this key, and of the processes that it has started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// Only the output of this service of a group.
+    /// Only the output of the program of this service of a group. Its key is `service:NAME`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
     /// Waits for up to 5 s while there is no new output.

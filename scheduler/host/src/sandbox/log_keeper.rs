@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::{Epoch, ErrorReason};
@@ -12,7 +12,7 @@ use tokio::sync::{Mutex, Notify};
 
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
-use crate::key::FILE_JOB_PREFIX;
+use crate::key::{FILE_JOB_PREFIX, SERVICE_JOB};
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 use crate::store::log_rows::Segment;
 
@@ -41,6 +41,41 @@ pub(crate) async fn keep_saving_log(host: Arc<HostContext>, sandbox: Arc<Sandbox
         drop(state);
         sandbox.save_pieces(&host, epoch, pieces).await;
     }
+}
+
+/// Returns the key under which the log has the output of a service's program.
+pub(crate) fn name_service_key(service: &str) -> String {
+    format!("service:{service}")
+}
+
+/// Reads the logs of all containers as one, in which no two pieces have the same time.
+async fn read_members_logs(
+    running: &RunningSandbox,
+    after_us: u64,
+) -> Result<Vec<LogPiece>, SandboxError> {
+    let services = running.instance.list_services();
+    if services.is_empty() {
+        return running.init.read_log(after_us).await;
+    }
+    // A later piece of one service would make the next reading skip earlier ones of the others.
+    let until_us = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let mut pieces = Vec::new();
+    for member in services {
+        for mut piece in member.init.read_log(after_us).await? {
+            if let Some(name) = member.service.as_ref().filter(|_| piece.job == SERVICE_JOB) {
+                (piece.job, piece.offset) = (name_service_key(name), None);
+            }
+            pieces.push(piece);
+        }
+    }
+    pieces.retain(|piece| u128::from(piece.time_us) <= until_us.as_micros());
+    pieces.sort_by_key(|piece| piece.time_us);
+    let mut last_us = after_us;
+    for piece in &mut pieces {
+        last_us = piece.time_us.max(last_us + 1);
+        piece.time_us = last_us;
+    }
+    Ok(pieces)
 }
 
 impl Sandbox {
@@ -72,7 +107,7 @@ impl Sandbox {
         }
         // The init of a fork also has the log of its parent.
         let fork_us = (self.record.forked_from).map_or(0, |_| self.record.created_ms * 1000);
-        let read = running.init.read_log(after_us.max(fork_us));
+        let read = read_members_logs(running, after_us.max(fork_us));
         let read = tokio::select! {
             read = tokio::time::timeout(STEP_TIME, read) => read.ok(),
             _ = host.wait_for_lost_lease() => None,

@@ -23,6 +23,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::turn_output::read_range;
 use crate::sandbox::Sandbox;
+use crate::sandbox::log_keeper::name_service_key;
 use crate::store::records::StoredTurn;
 
 /// One page reaches back so many turns, and has so many bytes of the journal at most.
@@ -64,15 +65,17 @@ struct Reader<'a> {
 
 pub(crate) async fn read_log(host: &Host, which: &str, query: &LogQuery) -> Result<LogPage> {
     let sandbox = host.sandboxes.find_or_learn(which).await?;
+    let mut query = query.clone();
     if let Some(service) = &query.service {
-        let name = &sandbox.record.name;
-        let text = format!("{name} is no group, so it has no service \"{service:.80}\"");
-        return Err(HostError::invalid(text));
+        sandbox.record.choose_service(Some(service))?;
+        if query.key.replace(name_service_key(service)).is_some() {
+            return Err(HostError::invalid("give either a service or a key"));
+        }
     }
     let mut reader = Reader {
         host,
         sandbox: &sandbox,
-        query,
+        query: &query,
         after: query.after.as_deref().map(str::parse).transpose()?,
     };
     let until = Instant::now() + WAIT_TIME;

@@ -25,8 +25,6 @@ pub(crate) enum Cause {
 #[derive(Debug, Clone)]
 pub(crate) struct Failure {
     pub(crate) cause: Cause,
-    /// Only errors of a host have one.
-    pub(crate) reason: Option<ErrorReason>,
     pub(crate) message: String,
     /// What became of the sandbox or its host, if the daemon has said so.
     pub(crate) reason: Option<ErrorReason>,
@@ -93,7 +91,6 @@ impl Failure {
     fn of(cause: Cause, message: impl Into<String>) -> Self {
         Self {
             cause,
-            reason: None,
             message: message.into(),
             reason: None,
             hints: Vec::new(),

@@ -38,3 +38,4 @@ mod spares;
 mod startup;
 mod terminals;
 mod upgrade;
+mod volumes;

@@ -13,6 +13,7 @@ mod operator;
 mod rolling;
 mod rows;
 mod state;
+mod volumes;
 
 use serde_json::Value;
 use tidepool_cluster_tests::counter::{ask_counter, start_counter};

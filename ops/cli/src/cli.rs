@@ -27,6 +27,7 @@ use crate::commands::run::RunArgs;
 use crate::commands::sandbox::SandboxCommand;
 use crate::commands::scrub::ScrubCommand;
 use crate::commands::secret::SecretCommand;
+use crate::commands::service::{self, ServiceCommand};
 use crate::commands::ssh::{self, SshArgs};
 use crate::commands::status::StatusArgs;
 use crate::commands::team::{self, TeamCommand};
@@ -119,6 +120,9 @@ pub(crate) enum Command {
     /// Create, list and remove volumes, the directories that outlive sandboxes
     #[command(subcommand, arg_required_else_help = true, after_help = volume::AFTER_HELP)]
     Volume(VolumeCommand),
+    /// List, stop and start the services of a group
+    #[command(subcommand, arg_required_else_help = true, after_help = service::AFTER_HELP)]
+    Service(ServiceCommand),
     /// Run a command in a sandbox as one turn
     #[command(long_about = help::EXEC, after_help = help::EXEC_AFTER)]
     Exec(ExecArgs),

@@ -118,6 +118,7 @@ async fn dispatch(
         Command::Image(command) => commands::image::run(command, client, ui).await,
         Command::Sandbox(command) => commands::sandbox::run(command, client, ui).await,
         Command::Volume(command) => commands::volume::run(command, client, ui).await,
+        Command::Service(command) => commands::service::run(command, client, ui).await,
         Command::Running(command) => commands::command::run(command, client, ui).await,
         Command::Turn(command) => commands::turn::run(command, client, ui).await,
         Command::Checkpoint(command) => commands::checkpoint::run(command, client, ui).await,

@@ -88,7 +88,7 @@ impl Login {
     /// Connects to a port on the sandbox's loopback.
     pub(crate) async fn open_port(&self, port: u16) -> Result<Tunnel> {
         let to = &self.to;
-        let call = calls::open_port(&to.sandbox, port);
+        let call = calls::open_port_of(&to.sandbox, to.service.as_deref(), port);
         to.host.ask_through_failover(&call).await
     }
 }

@@ -34,6 +34,9 @@ pub(crate) struct CopyArgs {
     /// User whose permissions apply in the sandbox, and who owns new files
     #[arg(short, long)]
     user: Option<String>,
+    /// Service of a group [default: the group's default service]
+    #[arg(long, value_name = "NAME")]
+    service: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -47,6 +50,9 @@ pub(crate) struct ListArgs {
     /// User whose permissions apply
     #[arg(short, long)]
     user: Option<String>,
+    /// Service of a group [default: the group's default service]
+    #[arg(long, value_name = "NAME")]
+    service: Option<String>,
 }
 
 /// A path in a sandbox, with the options of requests for it.
@@ -57,13 +63,14 @@ struct RemotePath {
 
 impl RemotePath {
     /// Returns `None` for a local path: one without a colon, or with a slash before the colon.
-    fn parse(text: &str, user: &Option<String>) -> Option<Self> {
+    fn parse(text: &str, user: &Option<String>, service: &Option<String>) -> Option<Self> {
         let (sandbox, path) = text
             .split_once(':')
             .filter(|(name, _)| !name.contains('/'))?;
         let query = FileQuery {
             path: if path.is_empty() { "." } else { path }.to_owned(),
             user: user.clone(),
+            service: service.clone(),
             ..FileQuery::default()
         };
         Some(Self {
@@ -80,7 +87,7 @@ impl RemotePath {
 }
 
 pub(crate) async fn list(args: ListArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
-    let parse = |text: &str| RemotePath::parse(text, &args.user);
+    let parse = |text: &str| RemotePath::parse(text, &args.user, &args.service);
     let remote = parse(&args.place).or_else(|| parse(&format!("{}:", args.place)));
     let mut remote = remote.ok_or_else(|| Failure::usage("name a path as SANDBOX:PATH"))?;
     remote.query.depth = Some(args.depth);
@@ -117,7 +124,8 @@ fn file_table(files: &[FileInfo]) -> String {
 }
 
 pub(crate) async fn copy(args: CopyArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
-    let copied = match [&args.from, &args.to].map(|text| RemotePath::parse(text, &args.user)) {
+    let parse = |text: &String| RemotePath::parse(text, &args.user, &args.service);
+    let copied = match [&args.from, &args.to].map(parse) {
         [None, Some(to)] => upload(&args.from, to, client).await?,
         [Some(from), None] => download(from, &args.to, client).await?,
         _ => {

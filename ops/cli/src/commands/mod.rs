@@ -33,6 +33,7 @@ pub(crate) mod sandbox;
 mod sandbox_text;
 pub(crate) mod scrub;
 pub(crate) mod secret;
+pub(crate) mod service;
 pub(crate) mod ssh;
 pub(crate) mod status;
 pub(crate) mod team;

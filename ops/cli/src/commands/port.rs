@@ -27,6 +27,9 @@ pub(crate) struct PortArgs {
     /// Local address to listen on; port 0 picks a free port [default: the same port on 127.0.0.1]
     #[arg(short, long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     listen: Option<SocketAddr>,
+    /// Service of a group [default: the group's default service]
+    #[arg(long, value_name = "NAME")]
+    service: Option<String>,
 }
 
 /// A port of a sandbox, and the local address for it if the user has named one.
@@ -84,13 +87,14 @@ impl Forward {
     pub(crate) async fn serve(
         self,
         sandbox: SandboxId,
+        service: Option<String>,
         client: Client,
         ui: Ui,
     ) -> Result<Infallible, Failure> {
         loop {
             let accepted = self.listener.accept().await;
             let (mut local, _) = accepted.map_err(|e| describe_failure(self.addr, &e))?;
-            let call = calls::open_port(&sandbox.to_string(), self.port);
+            let call = calls::open_port_of(&sandbox.to_string(), service.as_deref(), self.port);
             let client = client.clone();
             tokio::spawn(async move {
                 let _ = local.set_nodelay(true);
@@ -118,10 +122,17 @@ pub(crate) async fn run(args: PortArgs, client: &Client, ui: Ui) -> Result<(), F
         ));
     }
     let sandbox = client.ask(&calls::show_sandbox(&args.sandbox.name)).await?;
+    if let Some(name) = &args.service
+        && sandbox.services.iter().all(|service| service.name != *name)
+    {
+        let text = format!("{} has no service \"{name}\"", sandbox.name);
+        return Err(Failure::usage(human::escape(&text)));
+    }
     let addr = listen.or(args.listen).unwrap_or(on_loopback(port));
     let forward = Forward::bind(addr, port).await?;
     ui.print_result(&json!({"listen": forward.addr}), || {
         forward.describe(&sandbox.name)
     })?;
-    match forward.serve(sandbox.id, client.clone(), ui).await? {}
+    let serving = forward.serve(sandbox.id, args.service, client.clone(), ui);
+    match serving.await? {}
 }

@@ -86,7 +86,7 @@ pub(crate) async fn run(mut args: RunArgs, client: &Client, ui: Ui) -> Result<u8
     }
     for forward in forwards {
         ui.note(&forward.describe(&name));
-        let serving = forward.serve(info.id, client.clone(), ui);
+        let serving = forward.serve(info.id, plan.options.service.clone(), client.clone(), ui);
         tokio::spawn(async move {
             let Err(failure) = serving.await;
             ui.warn(&failure.message);

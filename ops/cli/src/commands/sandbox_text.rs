@@ -147,6 +147,9 @@ pub(crate) fn describe(s: &SandboxInfo) -> String {
             format!("the agent got {answers} without a checkpoint"),
         ));
     }
+    if !s.services.is_empty() {
+        rows.push(("services", super::service::describe_all(&s.services)));
+    }
     if !s.volumes.is_empty() {
         rows.push(("volumes", super::volume::describe_attached(&s.volumes)));
     }

@@ -82,6 +82,9 @@ pub(crate) struct ExecOptions {
     /// User that runs the command, as uid, uid:gid or name [default: the sandbox's user]
     #[arg(short, long)]
     pub(crate) user: Option<String>,
+    /// Service of a group [default: the group's default service]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) service: Option<String>,
     /// Kill the command after this time, such as 2m, with exit code 124 [default: never]
     #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     timeout: Option<Duration>,
@@ -204,7 +207,7 @@ impl Exec {
             env.push(format!("TERM={term}"));
         }
         let request = ExecRequest {
-            service: None,
+            service: args.service,
             argv: args.command,
             env,
             cwd: args.workdir,

@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use tidepool_model_proxy::Services;
-use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_proto::api::teams::TeamSettings;
 use tidepool_proto::api::*;
 use tidepool_proto::ids::valid_label;
@@ -16,25 +15,24 @@ use tidepool_proto::labels::check_labels;
 use tidepool_proto::placement::Demand;
 use tidepool_proto::teams::{find_team, strip_team};
 use tidepool_proto::{ErrorKind, SandboxId, TurnNo, needs};
-use tidepool_runtime::{HostMount, InitClient, JobRequest, Network, SandboxSpec};
+use tidepool_runtime::{HostMount, Network, SandboxSpec};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
-use crate::key::{FILE_JOB_PREFIX, generate_key};
 use crate::models::list_variables;
 use crate::operations::attach::{self, Attachments};
 use crate::operations::egress::apply_policy;
 use crate::operations::groups::plan::plan_group;
 use crate::operations::groups::start_order::start_new_group;
+use crate::operations::image_settings::{check_user, make_workdir};
 use crate::operations::isolation::{add_need, choose_isolation, choose_memory};
 use crate::operations::lifecycle::discard_sandbox;
 use crate::operations::lifetimes::{announce_lifetime, begin_lifetime};
 use crate::operations::quotas::{QuotaShare, fit_default_memory, limit_cpus};
 use crate::operations::repeated::{describe_complete, find_made};
 use crate::progress::Reporter;
-use crate::sandbox::file_job::check_exit;
 use crate::sandbox::ignore_rules::{find_profile, list_ignore_rules};
 use crate::sandbox::origin::Origin;
 use crate::sandbox::record::{SandboxRecord, check_annotation};
@@ -45,8 +43,6 @@ use crate::turn::command::FinishedCommand;
 
 /// The longest name of a sandbox, in bytes.
 const MAX_NAME: usize = 63;
-/// The most bytes that are kept of the file tool's output.
-const MAX_REASON: usize = 1024;
 
 /// Creates a sandbox, starts it and commits its first checkpoint. `why` is the reason why it starts
 /// on this host.
@@ -127,28 +123,6 @@ pub(crate) async fn create_sandbox(
         return Err(e.context(format!("creating {name}")));
     }
     Ok(host.sandboxes.describe(&sandbox))
-}
-
-/// Makes the working directory if the image lacks it, as container engines do.
-pub(super) async fn make_workdir(init: &InitClient, dir: &str) -> Result<()> {
-    let id = generate_key(FILE_JOB_PREFIX);
-    let argv = FILE_TOOL.into_iter().chain(["mkdir", dir]);
-    let request = JobRequest {
-        job: id.clone(),
-        argv: argv.map(Vec::from).collect(),
-        cwd: Some(b"/".to_vec()),
-        user: Some("0".into()),
-        ..JobRequest::default()
-    };
-    let finished = init.spawn(request).await?.wait(MAX_REASON).await?;
-    init.forget(&id).await?;
-    // Commands that name another directory still work.
-    if let Err(e) = check_exit(finished.status, &finished.stderr)
-        && e.errno != Some(libc::EEXIST)
-    {
-        tracing::warn!(dir, error = e.message, "cannot make the working directory");
-    }
-    Ok(())
 }
 
 /// Checks a request, and completes it with the image's settings and this host's limits.
@@ -330,20 +304,6 @@ fn choose_user(request: &CreateSandbox, image: &ImageInfo) -> Result<String> {
         return Ok(user.clone());
     }
     check_user(image).map(|()| image.user.clone())
-}
-
-/// Refuses a user of the image as whom no command could start.
-pub(super) fn check_user(image: &ImageInfo) -> Result<()> {
-    let mut ids = image.user.split(':').flat_map(str::parse::<u64>);
-    if ids.any(|id| id > u64::from(u16::MAX)) {
-        return Err(HostError::invalid(format!(
-            "the image {} has the user {:.40}, but sandboxes have ids to {}; set --user",
-            image.name,
-            image.user,
-            u16::MAX
-        )));
-    }
-    Ok(())
 }
 
 fn build_spec(

@@ -19,6 +19,7 @@ pub(crate) mod give_up;
 pub(crate) mod groups;
 pub(crate) mod healing;
 pub(crate) mod history;
+mod image_settings;
 pub(crate) mod isolation;
 pub(crate) mod lifecycle;
 pub(crate) mod lifetimes;

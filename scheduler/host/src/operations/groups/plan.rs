@@ -15,7 +15,7 @@ use crate::backend::VolumeArchive;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::images::joined::join_images;
-use crate::operations::create::check_user;
+use crate::operations::image_settings::check_user;
 use crate::progress::Reporter;
 use crate::sandbox::record::SandboxRecord;
 

@@ -1,6 +1,5 @@
 //! The containers whose connections are saved together: one sandbox, or the members of a group.
 
-use super::socket_state::Addresses;
 use crate::checkpoint::frozen::sandbox::{Descriptor, FrozenSandbox};
 use crate::network::netns;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
@@ -8,7 +7,6 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use tidepool_scheduler_core::groups::networks::find_position;
 
 /// A descriptor in one of the containers.
 #[derive(Debug, Clone, Copy)]
@@ -46,18 +44,6 @@ impl<'a> Peers<'a> {
     pub(super) fn duplicate(&self, holder: Holder) -> io::Result<OwnedFd> {
         let sandbox = self.find(holder.member)?.sandbox;
         sandbox.duplicate(holder.descriptor)
-    }
-
-    /// Finds the network namespace of a connection's peer, unless that lies outside.
-    pub(super) fn find_peer_network(&self, addresses: Addresses) -> Option<usize> {
-        let is_owner = |at: &usize| {
-            let peer = self.0.get(*at);
-            peer.is_some_and(|peer| peer.network == *at && peer.netns.is_some())
-        };
-        addresses.scope.or_else(|| match addresses.peer.ip() {
-            IpAddr::V4(ip) => find_position(ip).filter(is_owner),
-            IpAddr::V6(_) => None,
-        })
     }
 
     /// Makes a TCP socket in the network namespace of a member.

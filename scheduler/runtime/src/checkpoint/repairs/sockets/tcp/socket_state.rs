@@ -11,6 +11,7 @@ use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::os::fd::{AsRawFd, OwnedFd};
+use tidepool_scheduler_core::groups::networks::find_position;
 
 /// The kernel's states of a TCP socket.
 pub(super) const ESTABLISHED: u8 = 1;
@@ -31,6 +32,20 @@ pub(super) struct Addresses {
     pub(super) peer: SocketAddr,
     /// The network namespace, if both ends lie in one. Each has its own loopback.
     pub(super) scope: Option<usize>,
+}
+
+impl Peers<'_> {
+    /// Finds the network namespace of a connection's peer, unless that lies outside.
+    pub(super) fn find_peer_network(&self, addresses: Addresses) -> Option<usize> {
+        let is_owner = |at: &usize| {
+            let peer = self.0.get(*at);
+            peer.is_some_and(|peer| peer.network == *at && peer.netns.is_some())
+        };
+        addresses.scope.or_else(|| match addresses.peer.ip() {
+            IpAddr::V4(ip) => find_position(ip).filter(is_owner),
+            IpAddr::V6(_) => None,
+        })
+    }
 }
 
 impl Addresses {

@@ -28,7 +28,7 @@ const IS_TICKING: &str = "ticks() { cat /root/ticks 2>/dev/null | wc -l; }; befo
     done";
 
 /// Asks a host for the number of the host that runs a sandbox.
-fn host_of(asked: &TestHost, sandbox: &str) -> usize {
+pub(crate) fn host_of(asked: &TestHost, sandbox: &str) -> usize {
     let shown = asked.cli(["sandbox", "show", sandbox]).json();
     let host = shown["host"].as_str().unwrap_or_default();
     let number = host.strip_prefix("host-").and_then(|n| n.parse().ok());

@@ -15,6 +15,7 @@ mod faults;
 mod file_requests;
 mod files_only;
 mod forks;
+mod groups;
 mod identity;
 mod images;
 mod isolation;

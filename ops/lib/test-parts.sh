@@ -9,6 +9,7 @@ declare -A PART_FILTERS=(
     [clients]='binary(end_to_end) & test(/^clients::/)'
     [clusters]='binary(end_to_end) & test(/^(backups|cluster|failover)::/)'
     [fuzzers]='package(tidepool-effect-fuzz)'
+    [groups]='binary(end_to_end) & test(/^groups::/)'
     [hostile]='package(tidepool-hostile-fuzz)'
     [microvms]='binary(end_to_end) & test(/^microvms::/)'
     [programs]='binary(end_to_end) & test(/^(images|programs)::/)'

@@ -104,7 +104,8 @@ pub(crate) const SANDBOX_CREATE_AFTER: &str = "\
 Examples:
   tidepool sandbox create web --image debian
   tidepool sandbox create web debian --memory 2GiB --pids 512 --network -e LANG=C.UTF-8
-  tidepool sandbox create web debian --mount ./data:/data:ro";
+  tidepool sandbox create web debian --mount ./data:/data:ro
+  tidepool sandbox create shop --compose compose.yaml --profile debug --network";
 
 pub(crate) const SANDBOX_LIST_AFTER: &str = "\
 The state `dead` means that a sandbox is not running: it was stopped or removed, or it has died.

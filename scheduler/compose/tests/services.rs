@@ -22,7 +22,7 @@ fn command_as_text_is_split_without_a_shell() {
 #[test]
 fn limits_times_and_signals_have_their_units() {
     let service = read_service(
-        "mem_limit: 1.5GiB, shm_size: 64m, pids_limit: -1, restart: 'on-failure:3', \
+        "mem_limit: 1.5GiB, tmpfs: '/dev/shm:size=64m', pids_limit: -1, restart: 'on-failure:3', \
          deploy: {resources: {limits: {cpus: '0.5'}}}, stop_signal: SIGRTMIN+3, \
          healthcheck: {test: a b, interval: 1m30.5s, timeout: 0s}",
     );
@@ -54,7 +54,8 @@ fn services_get_their_networks_and_names() {
     let project = read_text(
         "services:\n  a: {image: i, links: ['b:old'], networks: [back]}\n  \
          b: {image: i, container_name: box, networks: {back: {aliases: [db]}, default: }}\n  \
-         c: {image: i, network_mode: 'service:b'}\n  d: {image: i, network_mode: none}\n\
+         c: {image: i, network_mode: 'service:b'}\n  d: {image: i, network_mode: none}\n  \
+         e: {image: i, network_mode: 'service:c'}\n\
          networks: {back: {internal: true}, unused: {external: true}}",
     );
     let project = project.unwrap();
@@ -62,13 +63,14 @@ fn services_get_their_networks_and_names() {
         project.networks,
         [("back".into(), true), ("default".into(), false)].into()
     );
-    let [a, b, c, d] = &project.services[..] else {
+    let [a, b, c, d, e] = &project.services[..] else {
         panic!("{project:?}")
     };
     assert_eq!(Vec::from_iter(&b.networks["back"]), ["box", "db", "old"]);
     assert_eq!(Vec::from_iter(&b.networks["default"]), ["box"]);
     assert!(a.depends_on.contains_key("b") && c.depends_on.contains_key("b"));
     assert_eq!(c.network_of.as_deref(), Some("b"));
+    assert_eq!(e.network_of, c.network_of);
     assert!(c.networks.is_empty() && d.networks.is_empty());
 }
 

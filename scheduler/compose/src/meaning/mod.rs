@@ -74,6 +74,7 @@ pub(crate) fn interpret_project(
     }
     for index in sort_by_dependencies(&mut services, &disabled)? {
         mounts::inherit_mounts(&mut services, index, &relations[index].volumes_from)?;
+        networks::resolve_owner(&mut services, index);
         networks::add_links(&mut services, index, &relations[index].links);
     }
     let findings = findings.take();

@@ -82,6 +82,10 @@ impl<'a> Volumes<'a> {
                 mounts.insert(mount.target.clone(), mount);
             }
         }
+        // Each service has this tmpfs already.
+        if let Some(shared_memory) = tmpfs.remove("/dev/shm") {
+            service.limits.shm_bytes = shared_memory.size_bytes.or(service.limits.shm_bytes);
+        }
         service.mounts = mounts.into_values().collect();
         service.tmpfs = tmpfs.into_values().collect();
         check_count(service)

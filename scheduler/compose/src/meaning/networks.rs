@@ -89,7 +89,7 @@ impl<'a> Networks<'a> {
         let implied = [Some(container), service.hostname.clone()]
             .into_iter()
             .flatten();
-        let implied = Vec::from_iter(implied.filter(|name| name.len() <= MAX_LABEL_BYTES));
+        let implied = Vec::from_iter(implied.filter(|name| is_label(name)));
         for (key, aliases) in wanted {
             let Some(network) = self.join_network(&key)? else {
                 return keys.fail("networks", &format!("the network {key} is not defined"));
@@ -114,6 +114,10 @@ impl<'a> Networks<'a> {
             _ => keys.refuse(&format!("network_mode: {mode}")),
         }
     }
+}
+
+fn is_label(name: &str) -> bool {
+    name.len() <= MAX_LABEL_BYTES && name.starts_with(|c: char| c.is_ascii_alphanumeric())
 }
 
 fn read_extra_hosts(keys: &mut Section<'_>) -> Result<BTreeMap<String, String>> {
@@ -142,6 +146,15 @@ fn read_extra_hosts(keys: &mut Section<'_>) -> Result<BTreeMap<String, String>> 
         hosts.insert(name, first.to_string());
     }
     Ok(hosts)
+}
+
+/// Lets a service name the owner of its network stack, in place of another guest of that stack.
+pub(super) fn resolve_owner(services: &mut [Service], index: usize) {
+    let named = services[index].network_of.as_ref();
+    let other = services.iter().find(|other| Some(&other.name) == named);
+    if let Some(owner) = other.and_then(|other| other.network_of.clone()) {
+        services[index].network_of = Some(owner);
+    }
 }
 
 /// Makes the ALIAS of each link `SERVICE:ALIAS` a name of that service on the common networks.

@@ -82,9 +82,6 @@ fn require_service<'a>(group: &'a Group, name: &str) -> Result<&'a Service, Stri
 fn check_program(group: &Group, service: &Service) -> Checked {
     require(!service.image.is_empty(), || "it names no image".into())?;
     let check = service.health_check.as_ref();
-    require(check.is_none_or(|check| !check.argv.is_empty()), || {
-        "its health check has no command".into()
-    })?;
     let lines = [&service.entrypoint, &service.command].map(Option::as_ref);
     let lines = lines.into_iter().flatten().chain(check.map(|c| &c.argv));
     require(lines.flatten().all(|word| !word.contains('\0')), || {

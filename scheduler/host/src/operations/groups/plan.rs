@@ -70,6 +70,8 @@ pub(crate) async fn plan_group(
         complete_service(service, &image).context(&doing)?;
         images.push(image);
     }
+    // Only now is it known which services have a health check.
+    check_group(&group).map_err(HostError::invalid)?;
     let default = find_default(&group);
     let service = &mut group.services[default];
     let mut image = ImageInfo {
@@ -124,6 +126,8 @@ fn complete_service(service: &mut Service, image: &ImageInfo) -> Result<()> {
         ]
         .concat(),
     });
+    let check = service.health_check.take();
+    service.health_check = check.and_then(|check| check.inherit(image.health_check.as_ref()));
     service.image.clone_from(&image.name);
     service.env = [&image.env[..], &service.env[..]].concat();
     service.cwd.get_or_insert_with(|| image.cwd.clone());

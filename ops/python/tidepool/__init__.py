@@ -35,6 +35,7 @@ from .records import (
     Lifetime,
     Output,
     SandboxInfo,
+    ServiceStatus,
     Started,
 )
 from .sandbox import AsyncSandbox
@@ -75,6 +76,7 @@ __all__ = [
     "Sandbox",
     "SandboxInfo",
     "SecretInfo",
+    "ServiceStatus",
     "Started",
     "TidepoolError",
     "TransactionInfo",

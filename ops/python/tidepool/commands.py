@@ -29,13 +29,16 @@ class ExecOptions(TypedDict, total=False):
     """Seconds until the command is killed."""
     key: str | None
     """With your own key, the command runs once even if your program starts again."""
+    service: str | None
+    """The service of a group in which it runs. Default: the group's default service."""
 
 
 def build_request(command: str | Sequence[str], options: ExecOptions) -> Json:
     if unknown := options.keys() - ExecOptions.__annotations__.keys():
         raise TypeError(f"unknown options of a command: {', '.join(sorted(unknown))}")
-    timeout = options.get("timeout")
+    timeout, service = options.get("timeout"), options.get("service")
     return {
+        **({"service": service} if service else {}),
         "argv": ["/bin/sh", "-c", command] if isinstance(command, str) else list(command),
         "cwd": options.get("cwd"),
         "env": format_env(options.get("env")),
@@ -63,7 +66,9 @@ class AsyncCommand:
 
     async def stream(self) -> AsyncGenerator[ExecEvent, None]:
         """Yields `Started`, the output, and `Exit`. A late reader may miss early output."""
-        path = f"sandboxes/{self._sandbox_id}/exec"
+        # At the plain route, an older host would ignore the service.
+        prefix = "strict/" if self._request.get("service") else ""
+        path = f"{prefix}sandboxes/{self._sandbox_id}/exec"
         retry, progress, event = Retry(self._api, self._sandbox_id), ExecProgress(), None
         while not isinstance(event, Exit):
             async with retry, self._api.open("POST", path, json=self._request) as response:

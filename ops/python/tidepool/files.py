@@ -25,15 +25,22 @@ MAX_BROKEN_DOWNLOADS = 5
 class AsyncFiles:
     """A path is absolute, or starts at the working directory. Every change is a committed turn."""
 
-    def __init__(self, api: Api, sandbox_id: str, user: str | None = None) -> None:
+    def __init__(
+        self, api: Api, sandbox_id: str, user: str | None = None, service: str | None = None
+    ) -> None:
         self._api = api
         self._sandbox_id = sandbox_id
         self._user = user
+        self._service = service
         self._url = f"sandboxes/{sandbox_id}/files"
 
     def as_user(self, user: str | None) -> "AsyncFiles":
         """Returns the same files with the permissions of another user."""
-        return AsyncFiles(self._api, self._sandbox_id, user)
+        return AsyncFiles(self._api, self._sandbox_id, user, self._service)
+
+    def in_service(self, service: str | None) -> "AsyncFiles":
+        """Returns the files of a service of a group."""
+        return AsyncFiles(self._api, self._sandbox_id, self._user, service)
 
     async def read(self, path: str, *, max_bytes: int | None = None) -> bytes:
         """Reads a file. More than `max_bytes` raise an `OSError` with `EFBIG`."""
@@ -111,7 +118,7 @@ class AsyncFiles:
 
     async def _follow_changes(self, **query: Any) -> AsyncGenerator[FileEvent, None]:
         """Yields `lost` whenever the watch is set up, also the first time."""
-        url, params = f"{self._url}/watch", self._add_user(query)
+        url, params = f"{self._url}/watch", self._add_defaults(query)
         retry = Retry(self._api, self._sandbox_id)
         while True:
             async with retry, self._api.open("GET", url, params=params) as response:
@@ -125,7 +132,7 @@ class AsyncFiles:
                 raise UnavailableError(f"the watch of {query['path']} ended")
 
     async def _receive_content(self, file: IO[bytes], max_bytes: int | None, **query: Any) -> None:
-        url, params = f"{self._url}/content", self._add_user(query)
+        url, params = f"{self._url}/content", self._add_defaults(query)
         retry, downloads = Retry(self._api, self._sandbox_id), 0
         while downloads < MAX_BROKEN_DOWNLOADS:
             async with retry, self._api.open("GET", url, params=params) as response:
@@ -142,7 +149,7 @@ class AsyncFiles:
         )
 
     async def _send_content(self, file: IO[bytes], **query: Any) -> FileInfo:
-        url, params = f"{self._url}/content", self._add_user(query | {"key": make_key()})
+        url, params = f"{self._url}/content", self._add_defaults(query | {"key": make_key()})
         retry = Retry(self._api, self._sandbox_id)
         file.seek(0)
         start = file.read(CHUNK_BYTES)
@@ -154,15 +161,15 @@ class AsyncFiles:
                 return parse_record(FileInfo, await read_result(response))
 
     async def _get(self, action: str, **query: Any) -> Any:
-        url, params = f"{self._url}/{action}", self._add_user(query)
+        url, params = f"{self._url}/{action}", self._add_defaults(query)
         return await self._api.call("GET", url, params=params, needs=self._sandbox_id)
 
     async def _change(self, **change: str) -> Any:
-        body = self._add_user(change | {"key": make_key()})
+        body = self._add_defaults(change | {"key": make_key()})
         return await self._api.call("POST", self._url, json=body, needs=self._sandbox_id)
 
-    def _add_user(self, fields: Json) -> Json:
-        fields = fields | {"user": self._user}
+    def _add_defaults(self, fields: Json) -> Json:
+        fields = fields | {"user": self._user, "service": self._service}
         return {name: value for name, value in fields.items() if value is not None}
 
 

@@ -7,6 +7,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, closing
+from urllib.parse import quote
 
 from .api import Api, Retry
 from .connections import Connection, open_connection
@@ -19,10 +20,11 @@ log = logging.getLogger("tidepool")
 class PortForwarder:
     """Opens a tunnel for each local connection, so new ones follow the sandbox to its next host."""
 
-    def __init__(self, api: Api, sandbox_id: str, port: int) -> None:
+    def __init__(self, api: Api, sandbox_id: str, port: int, service: str | None = None) -> None:
         self._api = api
         self._sandbox_id = sandbox_id
         self._port = port
+        self._query = f"?service={quote(service, safe='')}" if service else ""
         self._relays: set[asyncio.Task[None]] = set()
 
     @asynccontextmanager
@@ -56,7 +58,7 @@ class PortForwarder:
             log.debug("connection to port %d broke: %s", self._port, errors.exceptions[0])
 
     async def _open_tunnel(self) -> tuple[Connection, bytes]:
-        path = f"/v1/sandboxes/{self._sandbox_id}/ports/{self._port}"
+        path = f"/v1/sandboxes/{self._sandbox_id}/ports/{self._port}{self._query}"
         retry = Retry(self._api, self._sandbox_id)
         while True:
             async with retry:

@@ -84,6 +84,24 @@ def parse_sandbox(fields: Json) -> SandboxInfo:
 
 
 @dataclass(frozen=True)
+class ServiceStatus:
+    """The program of a service of a group."""
+
+    name: str
+    is_running: bool
+    code: int | None
+    """How it ended, as in a shell: 128 + N after signal N."""
+    output: str
+    """The end of its output and of its error output."""
+
+
+def parse_service(fields: Json) -> ServiceStatus:
+    status = fields.get("exit") or {}
+    code = 128 + status["signal"] if "signal" in status else status.get("code")
+    return parse_record(ServiceStatus, fields | {"code": code})
+
+
+@dataclass(frozen=True)
 class FileInfo:
     path: str
     kind: Literal["file", "directory", "other"]

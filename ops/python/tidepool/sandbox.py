@@ -6,6 +6,7 @@ Programs get an `AsyncSandbox` from `AsyncClient`, or by forking another one.
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, suppress
 from typing import Any, Self, Unpack
+from urllib.parse import quote
 
 from .api import Api, make_key
 from .commands import AsyncCommand, ExecOptions, build_request, stream_with_input
@@ -15,7 +16,16 @@ from .files import AsyncFiles
 from .output import collect_result
 from .patches import Patch, parse_patch
 from .ports import PortForwarder
-from .records import ExecEvent, ExecResult, Json, OnExpiry, SandboxInfo, parse_sandbox
+from .records import (
+    ExecEvent,
+    ExecResult,
+    Json,
+    OnExpiry,
+    SandboxInfo,
+    ServiceStatus,
+    parse_sandbox,
+    parse_service,
+)
 from .renewals import Renewer
 
 
@@ -106,9 +116,24 @@ class AsyncSandbox:
             AsyncCommand(self._api, self.id, job["request"], job["stdin_bytes"]) for job in jobs
         ]
 
-    def forward_port(self, port: int, *, local_port: int = 0) -> AbstractAsyncContextManager[int]:
+    def forward_port(
+        self, port: int, *, local_port: int = 0, service: str | None = None
+    ) -> AbstractAsyncContextManager[int]:
         """Gives a port of 127.0.0.1 that leads to `port` during the `with` block."""
-        return PortForwarder(self._api, self.id, port).listen(local_port)
+        return PortForwarder(self._api, self.id, port, service).listen(local_port)
+
+    async def list_services(self) -> list[ServiceStatus]:
+        """Tells for each service of a group whether its program runs."""
+        services = await self._api.call("GET", f"{self._url}/services", needs=self.id)
+        return [parse_service(service) for service in services]
+
+    async def stop_service(self, service: str) -> ServiceStatus:
+        """Ends all processes of one service of a group. Commands can still enter it."""
+        return await self._change_service(service, "stop")
+
+    async def start_service(self, service: str) -> ServiceStatus:
+        """Starts the program of a service again, unless it runs."""
+        return await self._change_service(service, "start")
 
     async def checkpoint(self) -> str:
         """Commits the files and processes as they are now. Returns the checkpoint's id."""
@@ -225,6 +250,10 @@ class AsyncSandbox:
         self._renewer.end(self.id)
         with suppress(NotFoundError):
             await self._api.call("DELETE", self._url, params={"forget": not keep_checkpoints})
+
+    async def _change_service(self, service: str, action: str) -> ServiceStatus:
+        url = f"{self._url}/services/{quote(service, safe='')}/{action}"
+        return parse_service(await self._api.call("POST", url, needs=self.id))
 
     def _open_fork(self, made: Json) -> "AsyncSandbox":
         verified = made.get("contents_verified", False)

@@ -50,6 +50,10 @@ class Files(Wrapper[AsyncFiles]):
         """Returns the same files with the permissions of another user."""
         return Files(self._inner.as_user(user))
 
+    def in_service(self, service: str | None) -> "Files":
+        """Returns the files of a service of a group."""
+        return Files(self._inner.in_service(service))
+
     @contextmanager
     def watch(self, path: str, *, recursive: bool = False) -> Iterator[Iterator[FileEvent]]:
         """Gives the changes in a directory from the start of the `with` block on."""
@@ -115,6 +119,9 @@ class Sandbox(Wrapper[AsyncSandbox]):
     start = derive(AsyncSandbox.start, wait_for_command)
     list_commands = derive(AsyncSandbox.list_commands, wait_for_commands)
     forward_port = derive(AsyncSandbox.forward_port, enter)
+    list_services = block(AsyncSandbox.list_services)
+    stop_service = block(AsyncSandbox.stop_service)
+    start_service = block(AsyncSandbox.start_service)
     checkpoint = block(AsyncSandbox.checkpoint)
     make_patch = block(AsyncSandbox.make_patch)
     fork = derive(AsyncSandbox.fork, wait_for_sandbox)

@@ -10,6 +10,8 @@ use crate::api::volumes::VolumeWriter;
 use crate::ids::DomainId;
 
 const ROW_PREFIX: &str = ".volume/";
+/// For so long nobody replaces the row of a removed volume, whose deletion may be under way.
+pub const BLOCKED_NAME_MS: u64 = 15_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeRecord {

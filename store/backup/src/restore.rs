@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tidepool_proto::api::backup::{BackupProblem, RestoreBackup, RestoredBackup, SandboxInBackup};
 use tidepool_proto::api::store::RunGc;
 use tidepool_proto::history::{HistoryRow, MAX_IMPORT_BYTES, decode_rows, encode_rows, list_roots};
-use tidepool_proto::volume::{VolumeRecord, find_volume_name};
+use tidepool_proto::volume::{BLOCKED_NAME_MS, VolumeRecord, find_volume_name};
 use tidepool_proto::wire::request::{ImportHistory, ImportSandbox, WriteRow};
 use tidepool_proto::{ChunkName, DomainKey, Epoch, ErrorKind, TreeId};
 use tidepool_store_client::Client;
@@ -173,8 +174,9 @@ impl Restorer<'_> {
         if !is_all && writer.is_none() {
             return Ok(());
         }
-        if let Some(existing) = store.image(&row.name).await? {
-            let present = open_sealed::<VolumeRecord>(self.key, &existing)?.writer;
+        let (existing, present) = read_volume_row(store, self.key, &row.name).await?.unzip();
+        if let Some(present) = present.filter(|present| present.removed_ms.is_none()) {
+            let present = present.writer;
             if let Some(writer) = writer.filter(|_| present.map(|writer| writer.id) != named) {
                 let reason = format!(
                     "it has a copy of the volume {name}, and the volume in the cluster is unchanged"
@@ -183,7 +185,7 @@ impl Restorer<'_> {
             }
             return Ok(());
         }
-        self.restore_image(row).await?;
+        self.put_row(row, existing.as_deref()).await?;
         self.result.volumes.push(name.to_owned());
         if let Some(writer) = writer
             && store.sandbox(writer.id).await?.is_none()
@@ -238,11 +240,16 @@ impl Restorer<'_> {
             let text = "another image has this name; restored sandboxes keep their own";
             return Err(BackupError::new(ErrorKind::Conflict, text));
         }
+        self.put_row(image, None).await
+    }
+
+    async fn put_row(&mut self, image: &ImageEntry, old: Option<&[u8]>) -> Result<()> {
+        let store = &self.destination.store;
         let record = self.reader.read_blob(&image.record).await?;
         let roots = [ChunkName(image.tree.0)];
         loop {
             let round = self.upload.send_chunks(&roots).await?;
-            let put = store.put_image(&image.name, record.clone(), &roots, round);
+            let put = store.replace_image(&image.name, old, record.clone(), &roots, round);
             match put.await {
                 Err(e) if e.upload_again() => self.upload.forget_pins().await?,
                 put => break put?,
@@ -386,4 +393,22 @@ fn split_rows(mut rows: &[HistoryRow]) -> Vec<&[HistoryRow]> {
         rows = rest;
     }
     parts
+}
+
+/// Returns the sealed and the open record, once that of a removed volume may be replaced.
+async fn read_volume_row(
+    store: &Client,
+    key: &DomainKey,
+    name: &str,
+) -> Result<Option<(Vec<u8>, VolumeRecord)>> {
+    let mut awaited = None;
+    while let Some(sealed) = store.image(name).await? {
+        let record: VolumeRecord = open_sealed(key, &sealed)?;
+        if record.removed_ms.is_none() || record.removed_ms == awaited {
+            return Ok(Some((sealed, record)));
+        }
+        awaited = record.removed_ms;
+        tokio::time::sleep(Duration::from_millis(BLOCKED_NAME_MS)).await;
+    }
+    Ok(None)
 }

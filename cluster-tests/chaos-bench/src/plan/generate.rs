@@ -4,7 +4,7 @@
 use tidepool_cluster_tests::random::Random;
 
 use super::script::{
-    Action, Fault, Operation, SANDBOXES, SMALL_MEMORY, Script, Setup, Step, Version,
+    Action, Fault, OWN_VOLUME, Operation, SANDBOXES, SMALL_MEMORY, Script, Setup, Step, Version,
 };
 
 /// Operations with their weights. Every seed has these.
@@ -205,8 +205,34 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
     if version >= Version::V0_5 {
         add_placement(&mut script, seed);
         add_resizes_and_logs(&mut script.steps, seed);
+        add_volumes(&mut script, seed);
     }
     script
+}
+
+/// All other steps of such a place then meet the writer of a volume.
+fn add_volumes(Script { setup, steps }: &mut Script, seed: u64) {
+    let random = &mut Random::new(seed.rotate_left(24) ^ 94);
+    let forbids =
+        |option: &String| matches!(&**option, "--durability=journaled" | "--isolation=vm");
+    for options in &mut setup.sandbox_options {
+        if random.one_in(2) && !options.iter().any(forbids) {
+            options.push(OWN_VOLUME.into());
+        }
+    }
+    for step in std::mem::take(steps) {
+        steps.push(step);
+        let is_fault = matches!(step.operation, Operation::Fault(_));
+        for operation in [Operation::ShareVolume, Operation::HandOverVolume] {
+            if random.one_in(if is_fault { 4 } else { 80 }) {
+                steps.push(Step {
+                    operation,
+                    seed: random.number() as u32,
+                    ..step
+                });
+            }
+        }
+    }
 }
 
 fn add_resizes_and_logs(steps: &mut Vec<Step>, seed: u64) {

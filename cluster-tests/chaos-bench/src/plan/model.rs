@@ -137,6 +137,8 @@ pub(crate) struct Sandbox {
     pub(crate) last_command: Option<(ExecRequest, String)>,
     /// The limits of the last acknowledged resize.
     pub(crate) resized: ResizeSandbox,
+    /// The volume that it writes, which has all its files. It goes when its place is cleared.
+    pub(crate) volume: Option<String>,
 }
 
 impl Sandbox {
@@ -151,6 +153,7 @@ impl Sandbox {
             kept: BTreeSet::new(),
             last_command: None,
             resized: ResizeSandbox::default(),
+            volume: None,
         };
         sandbox.state = sandbox.predict_checkpoint();
         sandbox.history.insert(TurnNo(1), sandbox.state.clone());

@@ -14,6 +14,8 @@ pub(crate) const SANDBOXES: usize = 3;
 pub(crate) const MIXED_RELEASE: &str = "48473922";
 /// The option with which three guests overfill a host.
 pub(crate) const SMALL_MEMORY: &str = "--total-memory=160MiB";
+/// The option with which each new sandbox of a place keeps its files in a volume of its own.
+pub(crate) const OWN_VOLUME: &str = "--volume=OWN:/w";
 
 /// The version of the programs under test. A script draws only the features that it has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,6 +89,10 @@ pub(crate) enum Operation {
     /// Raises limits of a sandbox, which must keep them from then on.
     Resize,
     ReadLog,
+    /// Changes a writer's volume from outside, and lets another sandbox read the volume.
+    ShareVolume,
+    /// Forgets the writer of a volume, collects, and gives its place to a new writer.
+    HandOverVolume,
     VisitAsTeam,
     /// Revokes a team's token after a backup, and restores that backup.
     RevokeAfterBackup,

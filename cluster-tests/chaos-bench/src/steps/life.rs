@@ -6,19 +6,33 @@ use tidepool_proto::api::{RestoreInfo, RestoreRequest, SandboxState};
 
 use super::secret::set_secret;
 use super::turns::{acknowledge_key, save_memory, take_turn};
+use super::volumes::{create_volume, remove_volume};
 use crate::plan::model::{Sandbox, State};
-use crate::plan::script::{Action, Version};
+use crate::plan::script::{Action, OWN_VOLUME, Version};
 use crate::rig::client::unless_gone;
 use crate::rig::image::IMAGE;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
 
 pub(super) fn create_sandbox(world: &mut World, place: usize) -> Checked {
+    let options = &world.setup.sandbox_options[place];
+    let has_volume = options.iter().any(|option| option == OWN_VOLUME);
+    let volume = has_volume.then(|| create_volume(world)).transpose()?;
+    fill_place(world, place, volume, State::default())
+}
+
+/// Creates the sandbox of a place, which gets this state from its volume.
+pub(super) fn fill_place(
+    world: &mut World,
+    place: usize,
+    volume: Option<String>,
+    state: State,
+) -> Checked {
     let (name, options) = (
         world.make_name("box-"),
         world.setup.sandbox_options[place].clone(),
     );
-    let mut sandbox = Sandbox::new(name.clone(), options, State::default());
+    let mut sandbox = Sandbox::new(name.clone(), options, state);
     if sandbox.has_option("--agent") {
         sandbox
             .options
@@ -32,6 +46,10 @@ pub(super) fn create_sandbox(world: &mut World, place: usize) -> Checked {
     if !sandbox.has_option("--isolation=vm") {
         line += &format!(" --mount={out}:/out");
     }
+    if let Some(volume) = &volume {
+        line = line.replace(OWN_VOLUME, &format!("--volume={volume}:/w"));
+    }
+    sandbox.volume = volume;
     world.client.run_cli(&line)?;
     world.sandboxes.insert(place, sandbox);
     Ok(())
@@ -160,8 +178,11 @@ fn note_restore(
 }
 
 pub(super) fn clear_place(world: &mut World, place: usize) -> Checked {
-    let sandbox = world.sandboxes.remove(&place);
-    sandbox.map_or(Ok(()), |sandbox| forget_sandbox(world, &sandbox.name))
+    let Some(sandbox) = world.sandboxes.remove(&place) else {
+        return Ok(());
+    };
+    forget_sandbox(world, &sandbox.name)?;
+    (sandbox.volume).map_or(Ok(()), |volume| remove_volume(world, &volume))
 }
 
 pub(super) fn forget_sandbox(world: &World, name: &str) -> Checked {

@@ -16,6 +16,7 @@ pub(crate) mod store;
 mod teams;
 mod terminal;
 mod turns;
+mod volumes;
 
 use tidepool_cluster_tests::random::Random;
 use tidepool_proto::api::SandboxState::{Dead, Paused, Running};
@@ -106,6 +107,7 @@ fn applies(world: &World, step: Step) -> bool {
         Operation::Replay => runs && sandbox.last_command.is_some(),
         Operation::ReadLog => !world.setup.is_mixed && sandbox.last_command.is_some(),
         Operation::Resize => !world.setup.is_mixed && !sandbox.has_option("--isolation=vm"),
+        Operation::ShareVolume | Operation::HandOverVolume => sandbox.volume.is_some(),
         Operation::Wake => !runs,
         Operation::Stop => sandbox.phase != Dead,
         Operation::Rollback => sandbox.phase != Paused,
@@ -144,6 +146,8 @@ fn dispatch(
         Operation::Expire => lifetimes::let_expire(world),
         Operation::Resize => lend(world, place, resize::resize_sandbox),
         Operation::ReadLog => lend(world, place, logs::read_last_output),
+        Operation::ShareVolume => lend(world, place, volumes::share_volume),
+        Operation::HandOverVolume => volumes::hand_over_volume(world, place),
         Operation::VisitAsTeam => teams::visit_as_team(world),
         Operation::RevokeAfterBackup => teams::revoke_after_backup(world),
         Operation::VisitByE2b => e2b::visit_by_e2b(world),

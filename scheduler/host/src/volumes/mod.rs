@@ -16,7 +16,7 @@ use tidepool_proto::api::volumes::{VolumeInfo, VolumeWriter};
 use tidepool_proto::ids::valid_label;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::teams::{is_visible, strip_team};
-use tidepool_proto::volume::{VolumeRecord, name_row};
+use tidepool_proto::volume::{BLOCKED_NAME_MS, VolumeRecord, name_row};
 use tidepool_proto::{ErrorKind, ErrorReason, GcRound, SandboxId, TreeId};
 
 use self::rows::Row;
@@ -31,10 +31,9 @@ const MAX_NAME: usize = 63;
 pub(crate) const MAX_TRIES: usize = 32;
 /// Sandboxes run as any user, so all may write into a new volume.
 const TOP_MODE: u32 = 0o777;
-/// The store cannot remove a row on a condition. So a host asks for at most this time, and the
-/// name stays unused for much longer unless the row is gone.
+/// The store cannot remove a row on a condition. So a host asks for at most this time, which is
+/// far below [`BLOCKED_NAME_MS`].
 const REMOVAL_TIME: Duration = Duration::from_secs(3);
-const BLOCKED_NAME_MS: u64 = 15_000;
 
 /// The volumes of this host's domain.
 #[derive(Clone, Copy)]

@@ -136,6 +136,12 @@ impl Inspector {
         self.lock().read_tasks(slot)
     }
 
+    /// Names the first process of a sandbox. Then not even the first call of [`Self::tasks`] has to
+    /// visit all tasks of the host.
+    pub fn note_init(&self, slot: SandboxSlot, init: u32) {
+        self.lock().note_init(slot, init);
+    }
+
     /// Whether System V objects exist in the sandbox whose first process is `init`.
     pub(crate) fn has_ipc_objects(
         &self,

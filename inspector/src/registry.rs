@@ -52,7 +52,7 @@ struct RegisteredSandbox {
     upper_dev: u64,
     /// Why the probes do not see this file system, if so.
     unsupported: Option<String>,
-    /// Reads its tasks fast. None before the first slow reading, with too many tasks, or if the
+    /// Reads its tasks fast. None before any of them is known, with too many tasks, or if the
     /// kernel lacks this iterator.
     members: Option<MemberIterator>,
     /// Its System V objects. None before the first reading.
@@ -353,6 +353,12 @@ impl Registry {
             process_events_lost: true,
             mark: Mark::default(),
         })
+    }
+
+    pub(crate) fn note_init(&mut self, slot: SandboxSlot, init: u32) {
+        if let (Some(probes), Some(sandbox)) = (&self.probes, self.sandboxes.get_mut(&slot.0)) {
+            sandbox.members = probes.link_to_member(init);
+        }
     }
 
     pub(crate) fn read_tasks(&mut self, slot: SandboxSlot) -> Result<TaskTable, InspectorError> {

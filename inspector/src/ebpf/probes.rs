@@ -244,7 +244,7 @@ impl LoadedProbes {
     /// Links the fast iterator to one of these tasks. None if this kernel has none, or if the
     /// sandbox has more tasks than it can report.
     pub(crate) fn link_member_iterator(&self, tasks: &[TaskRecord]) -> Option<MemberIterator> {
-        if !self.has_member_iterator || tasks.len() > MAX_MEMBERS {
+        if tasks.len() > MAX_MEMBERS {
             return None;
         }
         let living = || tasks.iter().filter(|t| t.exit_state == 0);
@@ -252,8 +252,16 @@ impl LoadedProbes {
         let task = living()
             .find(|t| t.ns_tid == 1)
             .or_else(|| living().next())?;
+        self.link_to_member(task.tid)
+    }
+
+    /// Links the fast iterator to the task `tid` of a sandbox. None if this kernel has none.
+    pub(crate) fn link_to_member(&self, tid: u32) -> Option<MemberIterator> {
+        if !self.has_member_iterator {
+            return None;
+        }
         let program = self.ebpf.program(MEMBER_ITERATOR)?.fd().ok()?;
-        let link = bpf_syscall::link_iterator_to_task(program.as_fd(), task.tid);
+        let link = bpf_syscall::link_iterator_to_task(program.as_fd(), tid);
         link.ok().map(MemberIterator)
     }
 

@@ -102,7 +102,7 @@ impl Departure<'_> {
         let until = Instant::now() + wait;
         while Instant::now() < until && !self.must_leave() {
             tokio::time::sleep(RETRY).await;
-            if self.membership.list_assignments().get(&self.id) != Some(self.assignment) {
+            if self.membership.find_assignment(self.id).as_ref() != Some(self.assignment) {
                 return false;
             }
         }

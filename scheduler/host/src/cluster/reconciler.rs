@@ -66,17 +66,14 @@ impl Reconciler {
             return;
         }
         let membership = &self.membership;
-        let mut steps = Vec::new();
-        for (id, assignment) in membership.list_assignments() {
+        let mut steps = membership.select_assignments(|id, assignment| {
             let known = self.host.sandboxes.get(id);
             let runs_here = known.is_some_and(|s| s.noted_state() != SandboxState::Dead);
-            if let Some(step) = choose_step(membership.id, &assignment, runs_here)
-                && !membership.is_busy(id)
-                && !self.waits_for_memory(id, &assignment)
-            {
-                steps.push((id, assignment, step));
-            }
-        }
+            choose_step(membership.id, assignment, runs_here)
+        });
+        steps.retain(|(id, assignment, _)| {
+            !membership.is_busy(*id) && !self.waits_for_memory(*id, assignment)
+        });
         let awaited = membership.awaited.lock().clone();
         // Start sandboxes with waiting requests first.
         steps.sort_by_key(|(id, ..)| !awaited.contains(id));

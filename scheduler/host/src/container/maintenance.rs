@@ -6,6 +6,7 @@ use std::time::Duration;
 use tidepool_inspector::Inspector;
 
 use crate::container::host::ContainerHost;
+use crate::container::watched_disks::Look;
 
 /// How often servers and disks are checked, and the inspector is drained.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -21,20 +22,29 @@ pub(super) fn start_maintenance(host: &Arc<ContainerHost>) {
 }
 
 async fn keep_checking_servers(host: Arc<ContainerHost>) {
-    loop {
+    for number in 0.. {
         tokio::time::sleep(INTERVAL).await;
         let own = host.clone();
         let _ = tokio::task::spawn_blocking(move || own.memory.dumps.evict_unused()).await;
         host.memory.page_servers.check_all().await;
-        host.watched_disks.kill_failed(&host.runtime).await;
+        let look = plan_look(&host, number);
+        host.watched_disks.kill_failed(&host.runtime, look).await;
     }
 }
 
 async fn keep_searching_disks(host: Arc<ContainerHost>) {
-    loop {
+    for number in 0.. {
         tokio::time::sleep(SEARCH_INTERVAL).await;
-        let own = host.clone();
-        let _ = tokio::task::spawn_blocking(move || own.watched_disks.search_lost_tables()).await;
+        let (own, look) = (host.clone(), plan_look(&host, number));
+        let search = move || own.watched_disks.search_lost_tables(look);
+        let _ = tokio::task::spawn_blocking(search).await;
+    }
+}
+
+fn plan_look(host: &ContainerHost, number: usize) -> Look {
+    Look {
+        number,
+        is_space_short: host.disks.space.is_short().unwrap_or(true),
     }
 }
 

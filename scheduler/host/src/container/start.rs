@@ -217,6 +217,7 @@ impl<'a> Starter<'a> {
             upper_dir: launch.dir.upper(),
         });
         let slot = slot.map_err(|e| HostError::caused_by(e).context("observing the sandbox"))?;
+        inspector.note_init(slot, created.init_pid as u32);
         Ok(ObservedContainer {
             id: launch.id,
             name: launch.name.clone(),

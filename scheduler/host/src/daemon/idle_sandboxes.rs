@@ -28,6 +28,9 @@ pub(super) async fn keep_finding_idle(host: Arc<Host>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         let mut earlier = std::mem::take(&mut lulls);
+        if host.config.sleep_after.is_zero() && !host.sandboxes.has_sleepers() {
+            continue;
+        }
         for sandbox in host.sandboxes.list_on_disk().unwrap_or_default() {
             let own = sandbox
                 .record

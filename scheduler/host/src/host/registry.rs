@@ -42,6 +42,8 @@ struct Known {
     names: BTreeSet<(String, SandboxId)>,
     /// The number of sandboxes of each image.
     images: BTreeMap<TreeId, usize>,
+    /// The number of sandboxes with an idle time of their own.
+    sleepers: usize,
 }
 
 impl Known {
@@ -51,6 +53,7 @@ impl Known {
         for (_, image) in sandbox.record.list_images() {
             *self.images.entry(image).or_default() += 1;
         }
+        self.sleepers += usize::from(sandbox.record.sleep_after_s.is_some());
         self.by_id.insert(sandbox.id, sandbox);
     }
 
@@ -59,6 +62,7 @@ impl Known {
             return;
         };
         self.names.remove(&(sandbox.record.name.clone(), id));
+        self.sleepers -= usize::from(sandbox.record.sleep_after_s.is_some());
         for (_, image) in sandbox.record.list_images() {
             self.images.entry(image).and_modify(|count| *count -= 1);
         }
@@ -134,6 +138,11 @@ impl Registry {
             found.extend(id.and_then(|id| self.get(id)));
         }
         Ok(found)
+    }
+
+    /// Returns whether any known sandbox has an idle time of its own.
+    pub(crate) fn has_sleepers(&self) -> bool {
+        self.known.read().sleepers > 0
     }
 
     /// Lists the images of all known sandboxes.

@@ -198,8 +198,15 @@ impl Membership {
         };
     }
 
-    pub(crate) fn list_assignments(&self) -> BTreeMap<SandboxId, Assignment> {
-        self.assignments.lock().by_sandbox.clone()
+    /// Lists the assignments to which `select` gives a value. It runs while the list is locked.
+    pub(crate) fn select_assignments<T>(
+        &self,
+        select: impl Fn(SandboxId, &Assignment) -> Option<T>,
+    ) -> Vec<(SandboxId, Assignment, T)> {
+        let list = self.assignments.lock();
+        let selected = (list.by_sandbox.iter())
+            .filter_map(|(id, found)| select(*id, found).map(|value| (*id, found.clone(), value)));
+        selected.collect()
     }
 
     pub(crate) fn find_assignment(&self, sandbox: SandboxId) -> Option<Assignment> {

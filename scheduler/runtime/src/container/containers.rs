@@ -34,6 +34,9 @@ use tidepool_init::auth::Key;
 
 /// Time that init has to listen after a start.
 const INIT_START_TIME: Duration = Duration::from_secs(20);
+/// The bounds of the time between two tries to reach a starting init.
+const FIRST_POLL: Duration = Duration::from_millis(1);
+const LONGEST_POLL: Duration = Duration::from_millis(100);
 
 /// A created or restored sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -167,12 +170,12 @@ impl Containers {
         self.runc
             .start(name, &self.resources.records.dir(name))
             .await?;
-        let until = Instant::now() + INIT_START_TIME;
+        let began = Instant::now();
         loop {
             let netns = record.netns.clone();
             match netns::connect(netns, record.init_port()).await {
                 Ok(_) => return Ok(()),
-                Err(e) if Instant::now() > until => {
+                Err(e) if began.elapsed() > INIT_START_TIME => {
                     return Err(SandboxError::Init(format!("it does not listen: {e}")));
                 }
                 Err(_) => {}
@@ -185,7 +188,8 @@ impl Containers {
             {
                 return Err(SandboxError::Init("it ended right after its start".into()));
             }
-            tokio::time::sleep(Duration::from_millis(1)).await;
+            // On a busy machine, frequent tries would take the CPU that init is waiting for.
+            tokio::time::sleep((began.elapsed() / 3).clamp(FIRST_POLL, LONGEST_POLL)).await;
         }
     }
 

@@ -65,7 +65,8 @@ fn share_mount(dir: &Path) -> rustix::io::Result<()> {
     )?;
     // `ip netns` takes the same lock, so that only one program mounts the directory.
     rustix::fs::flock(&lock, FlockOperation::LockExclusive)?;
-    match rustix::mount::mount_change(dir, flags) {
+    // With `flags`, this would visit the namespaces of all sandboxes.
+    match rustix::mount::mount_change(dir, MountPropagationFlags::SHARED) {
         Err(Errno::INVAL) => {
             rustix::mount::mount_bind_recursive(dir, dir)?;
             rustix::mount::mount_change(dir, flags)

@@ -1,5 +1,5 @@
-//! The CPU time of a cgroup, from a file that stays open. `processors.rs` reads that of every
-//! sandbox several times a second, and an open costs more than a read.
+//! The CPU time of a cgroup, from a file that stays open. `processors.rs` reads that of each
+//! active sandbox several times a second, and an open costs more than a read.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -26,7 +26,10 @@ use crate::network::upkeep::Networks;
 use crate::processes::{self, Process};
 use crate::shortcuts::Shortcuts;
 use std::sync::Arc;
-use tokio::sync::RwLock;
+use tokio::sync::{RwLock, broadcast};
+
+/// The new sandboxes that are kept for a reader that has not looked yet.
+const UNREAD_CLAIMS: usize = 256;
 
 /// Owns the records, ids, cgroups and networks of all sandboxes of one host. Cheap to clone.
 #[derive(Clone)]
@@ -37,6 +40,8 @@ pub struct Resources {
     networks: Arc<Networks>,
     /// Read-locked while cgroups are created, so that nobody removes their parent.
     creating_cgroups: Arc<RwLock<()>>,
+    /// Tells of each sandbox whose cgroup has been created.
+    claimed: broadcast::Sender<SandboxName>,
     inits: Inits,
 }
 
@@ -51,6 +56,7 @@ impl Resources {
             networks: Networks::start(config.link_range, &records).await?,
             cgroups: Cgroups::find()?,
             creating_cgroups: Arc::default(),
+            claimed: broadcast::Sender::new(UNREAD_CLAIMS),
             config,
             records,
         })
@@ -143,6 +149,7 @@ impl Resources {
                 netns::create(&record.netns)?;
             }
             this.cgroups.create(&record.cgroup)?;
+            let _ = this.claimed.send(name);
             Ok(record)
         })
         .await

@@ -10,6 +10,7 @@ use crate::config::SandboxName;
 use crate::error::Result;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
+use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 
 /// A sandbox may use one processor for this part of the time without becoming busy.
 const FREE_PART: f64 = 0.2;
@@ -20,11 +21,20 @@ const MAX_EXCESS: Duration = Duration::from_secs(1);
 /// Weights for the kernel's scheduler, in percent of its default.
 const USUAL_WEIGHT: u32 = 100;
 const BUSY_WEIGHT: u32 = 6;
+/// A sandbox that has not run for this long rests: it is read only in a survey of all sandboxes.
+const REST_TIME: Duration = Duration::from_secs(2);
+/// The longest time between two surveys. They also find the sandboxes that are gone.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The recent processor use of all sandboxes of a host.
 pub struct ProcessorShares {
     resources: Resources,
+    claims: Receiver<SandboxName>,
     shares: BTreeMap<SandboxName, Share>,
+    /// The parent cgroup of all sandboxes.
+    parent: Share,
+    /// The time of the last survey, and the parent's processor time that no share had then.
+    survey: Option<(Instant, Duration)>,
     updated: Instant,
 }
 
@@ -32,36 +42,82 @@ pub struct ProcessorShares {
 struct Share {
     cgroup: String,
     counter: Option<CpuCounter>,
-    /// The cgroup's processor time at the last update.
+    /// The cgroup's processor time at its last reading.
     used: Duration,
     /// The processor time that it used beyond its `FREE_PART`. Idle time reduces it.
     excess: Duration,
+    /// The time since it has last had an excess.
+    rested: Duration,
 }
 
 impl ProcessorShares {
     /// Starts with no sandbox busy.
     pub fn new(resources: Resources) -> Self {
         Self {
-            resources,
+            claims: resources.claimed.subscribe(),
             shares: BTreeMap::new(),
+            parent: Share {
+                cgroup: resources.config.cgroup_parent.clone(),
+                ..Share::default()
+            },
+            survey: None,
             updated: Instant::now(),
+            resources,
         }
     }
 
     /// Gives each sandbox the weight that its recent use has earned. Blocks on files.
     pub fn update(&mut self) -> Result<()> {
         let elapsed = std::mem::replace(&mut self.updated, Instant::now()).elapsed();
+        self.add_claimed();
+        let total = self.parent.read_use(&self.resources.cgroups);
+        for share in self.shares.values_mut().filter(|s| s.rested < REST_TIME) {
+            share.update(&self.resources.cgroups, elapsed);
+        }
+        // No resting sandbox can be busy while the others explain the time of the parent.
+        let unexplained = self.count_unexplained(total);
+        let is_valid = |(at, then): (Instant, Duration)| {
+            at.elapsed() < SURVEY_INTERVAL && unexplained.abs_diff(then) <= BUSY_EXCESS
+        };
+        if !self.survey.is_some_and(is_valid) {
+            self.survey_all(elapsed)?;
+            self.survey = Some((Instant::now(), self.count_unexplained(total)));
+        }
+        Ok(())
+    }
+
+    fn count_unexplained(&self, total: Duration) -> Duration {
+        total.saturating_sub(self.shares.values().map(|share| share.used).sum())
+    }
+
+    /// Begins to follow new sandboxes. A survey finds those that this misses.
+    fn add_claimed(&mut self) {
+        loop {
+            match self.claims.try_recv() {
+                Ok(name) => match self.shares.get_mut(&name) {
+                    Some(restored) => restored.rested = Duration::ZERO,
+                    None => {
+                        let share = self.load_share(&name);
+                        self.shares.extend(share.map(|share| (name, share)));
+                    }
+                },
+                Err(TryRecvError::Lagged(_)) => {}
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Reads the sandboxes that rest or are unknown, and forgets those that are gone.
+    fn survey_all(&mut self, elapsed: Duration) -> Result<()> {
+        let names = self.resources.names()?;
         let mut known = std::mem::take(&mut self.shares);
-        let cgroups = &self.resources.cgroups;
-        for name in self.resources.names()? {
+        for name in names {
+            let is_read = known.get(&name).is_some_and(|s| s.rested < REST_TIME);
             let Some(mut share) = known.remove(&name).or_else(|| self.load_share(&name)) else {
                 continue;
             };
-            let used = share.read_use(cgroups);
-            if let Some(weight) = share.count_use(used, elapsed)
-                && let Err(e) = cgroups.set_weight(&share.cgroup, weight)
-            {
-                tracing::debug!(sandbox = %name, error = %e, "cannot set a processor weight");
+            if !is_read {
+                share.update(&self.resources.cgroups, elapsed);
             }
             self.shares.insert(name, share);
         }
@@ -79,6 +135,18 @@ impl ProcessorShares {
 }
 
 impl Share {
+    fn update(&mut self, cgroups: &Cgroups, elapsed: Duration) {
+        let used = self.read_use(cgroups);
+        let Some(weight) = self.count_use(used, elapsed) else {
+            self.rested += elapsed;
+            return;
+        };
+        self.rested = Duration::ZERO;
+        if let Err(e) = cgroups.set_weight(&self.cgroup, weight) {
+            tracing::debug!(cgroup = self.cgroup, error = %e, "cannot set a processor weight");
+        }
+    }
+
     /// Reads the cgroup's total processor time. A restore replaces the cgroup and its counter.
     fn read_use(&mut self, cgroups: &Cgroups) -> Duration {
         let used = self.counter.as_ref().and_then(CpuCounter::read);

@@ -15,6 +15,7 @@ parts:
   upload     1 GB of random bytes with the commit, beside a synced copy
   idle       `true` beside PostgreSQL, Vite and Chromium, on an earlier daemon and on this one
   workspace  rollback, fork, restore and a row's update with 1 GB of files, beside a hundredth
+  group      a fork of three services beside their start; a clean turn beside that of one
 """
 
 import argparse
@@ -31,6 +32,7 @@ from http.client import HTTPException
 from pathlib import Path
 
 import file_parts
+import group_part
 import memory_parts
 import workspace_part
 from figures import Figures
@@ -43,7 +45,7 @@ from workload import build_root
 OPS = Path(__file__).resolve().parents[2] / "ops"
 EARLIER_RELEASE = "b337477"
 PARTS = ["small", "1gib", "durable", "fork", "forks", "create", "image", "upload", "idle"]
-PARTS += ["workspace"]
+PARTS += ["workspace", "group"]
 
 
 def parse_options() -> argparse.Namespace:
@@ -102,6 +104,7 @@ def prepare_inputs(options: argparse.Namespace) -> None:
     if "workspace" in options.parts:
         options.workspace_root = options.workspace_root or ask_script("rootfs", "tasks")
     options.small_root = ask_script("rootfs", "small") if "image" in options.parts else None
+    options.servers_root = ask_script("rootfs", "servers") if "group" in options.parts else None
     options.binaries = options.binaries or build_binaries()
     choose_programs()
 
@@ -122,6 +125,7 @@ def measure(name: str, part: Part, options: argparse.Namespace) -> None:
         "workspace": lambda part: workspace_part.measure_workspaces(
             part, options.workspace_root, options.workspace_files
         ),
+        "group": lambda part: group_part.measure_groups(part, options.servers_root),
     }
     parts[name](part)
 

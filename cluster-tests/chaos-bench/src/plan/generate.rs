@@ -4,7 +4,8 @@
 use tidepool_cluster_tests::random::Random;
 
 use super::script::{
-    Action, Fault, OWN_VOLUME, Operation, SANDBOXES, SMALL_MEMORY, Script, Setup, Step, Version,
+    Action, Fault, GROUP, GROUP_WITH_VOLUME, OWN_VOLUME, Operation, SANDBOXES, SMALL_MEMORY,
+    Script, Setup, Step, Version,
 };
 
 /// Operations with their weights. Every seed has these.
@@ -206,8 +207,19 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
         add_placement(&mut script, seed);
         add_resizes_and_logs(&mut script.steps, seed);
         add_volumes(&mut script, seed);
+        add_groups(&mut script.setup, seed);
     }
     script
+}
+
+fn add_groups(setup: &mut Setup, seed: u64) {
+    let random = &mut Random::new(seed.rotate_left(24) ^ 92);
+    let forbids = |option: &String| option == "--isolation=vm" || option == OWN_VOLUME;
+    for options in &mut setup.sandbox_options {
+        if random.one_in(3) && !options.iter().any(forbids) {
+            options.push((*random.pick(&[GROUP, GROUP_WITH_VOLUME])).into());
+        }
+    }
 }
 
 /// All other steps of such a place then meet the writer of a volume.

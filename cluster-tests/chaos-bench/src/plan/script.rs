@@ -17,6 +17,11 @@ pub(crate) const SMALL_MEMORY: &str = "--total-memory=160MiB";
 /// The option with which each new sandbox of a place keeps its files in a volume of its own.
 pub(crate) const OWN_VOLUME: &str = "--volume=OWN:/w";
 
+/// Two options of a place that the command line lacks. They make its sandbox a group, and with the
+/// second, the workload's files lie on a volume that both services mount.
+pub(crate) const GROUP: &str = "--group";
+pub(crate) const GROUP_WITH_VOLUME: &str = "--group=volume";
+
 /// The version of the programs under test. A script draws only the features that it has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Version {

@@ -4,6 +4,7 @@ use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::stdout_of;
 use tidepool_proto::api::{RestoreInfo, RestoreRequest, SandboxState};
 
+use super::groups::describe_source;
 use super::secret::set_secret;
 use super::turns::{acknowledge_key, save_memory, take_turn};
 use super::volumes::{create_volume, remove_volume};
@@ -41,8 +42,8 @@ pub(super) fn fill_place(
     if sandbox.has_option("--secret") {
         set_secret(world)?;
     }
-    let (out, options) = (world.ticks.dir.display(), sandbox.options.join(" "));
-    let mut line = format!("sandbox create {name} {IMAGE} --key={name} {options}");
+    let (out, source) = (world.ticks.dir.display(), describe_source(world, &sandbox));
+    let mut line = format!("sandbox create {name} {source} --key={name}");
     if !sandbox.has_option("--isolation=vm") {
         line += &format!(" --mount={out}:/out");
     }

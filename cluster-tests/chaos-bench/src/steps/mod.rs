@@ -3,6 +3,7 @@
 pub(crate) mod audit;
 mod e2b;
 mod egress;
+mod groups;
 mod history;
 pub(crate) mod hosts;
 mod images;
@@ -22,7 +23,7 @@ use tidepool_cluster_tests::random::Random;
 use tidepool_proto::api::SandboxState::{Dead, Paused, Running};
 
 use crate::plan::model::Sandbox;
-use crate::plan::script::{Action, Fault, Operation, SANDBOXES, SMALL_MEMORY, Step};
+use crate::plan::script::{Action, Fault, GROUP, Operation, SANDBOXES, SMALL_MEMORY, Step};
 use crate::rig::faults;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
@@ -88,6 +89,7 @@ fn applies(world: &World, step: Step) -> bool {
     let sandbox = &world.sandboxes[&step.place];
     let (runs, is_cluster) = (sandbox.phase == Running, world.setup.hosts > 1);
     match step.operation {
+        Operation::Merge | Operation::Resize if sandbox.has_option(GROUP) => false,
         Operation::Turn(Action::Agent) => runs && sandbox.has_option("--agent"),
         Operation::Turn(Action::FillBytes | Action::FillInodes) => {
             runs && sandbox.has_option("--disk")

@@ -7,6 +7,7 @@ use tidepool_proto::api::egress::{Resolution, ResolveWrites};
 use tidepool_proto::api::files::FileQuery;
 use tidepool_proto::api::{ExecRequest, SandboxState};
 
+use super::groups::choose_service;
 use crate::plan::model::{Command, SLOTS, Sandbox, State};
 use crate::plan::script::{Action, name_variant};
 use crate::rig::machines::CLIENT;
@@ -92,6 +93,7 @@ fn send_request(
     mut request: ExecRequest,
 ) -> Checked<ExecAnswer> {
     let name = sandbox.name.clone();
+    request.service = choose_service(sandbox, command.action);
     if pays(sandbox, command) {
         request
             .env

@@ -24,6 +24,7 @@ export interface Sandbox {
   needs?: string[];
   not_covered: string[];
   isolation?: Isolation;
+  services?: { name: string; image: string }[];
   limits?: Partial<Record<"memory_bytes" | "disk_bytes" | "pids" | "cpu_millis", number | null>>;
   arrival?: Arrival;
   activity?: { verdicts: Partial<Record<Verdict, number>>; exposed_us: number[] };

@@ -23,6 +23,7 @@ export function Settings({ sandbox }: { sandbox: Sandbox }) {
       <Facts
         facts={{
           Isolation: sandbox.isolation === "vm" ? "microVM" : "container",
+          Services: sandbox.services?.map((own) => reveal(`${own.name} (${own.image})`)).join(", "),
           Team: sandbox.name.match(/^([^~]+)~/)?.[1],
           Memory: memory_bytes ? formatBytes(memory_bytes) : "no limit",
           CPUs: cpu_millis ? formatNumber(cpu_millis / 1000) : "no limit",

@@ -85,12 +85,11 @@ def test_refusals_name_their_reason(sandbox):
     calls = {
         "no template": lambda: Sandbox.create("absent"),
         "option network": lambda: Sandbox.create("small", network={"https_ports": [8443]}),
-        "option volumeMounts": lambda: Sandbox.create("small", volume_mounts={"/v": "v"}),
+        "no volume v": lambda: Sandbox.create("small", volume_mounts={"/v": "v"}),
         "tidepool.durable_ports": lambda: Sandbox.create(
             "small", metadata={"tidepool.durable_ports": "http"}
         ),
         "not offer updates of the network": lambda: sandbox.update_network({}),
-        "not offer POST /volumes": lambda: e2b.Volume.create("v"),
         "No such file": lambda: sandbox.files.read("absent"),
         "'/etc' is a directory.*Is a directory": lambda: sandbox.files.read("/etc"),
         "not a directory": lambda: sandbox.files.make_dir("/etc/passwd"),

@@ -6,6 +6,7 @@
 //! | `TIDEPOOL_HOSTS`, `TIDEPOOL_IDENTITY` | three hosts with the image `small`; a certificate |
 //! | `TIDEPOOL_TEST_SOCKETS` | the sockets of these hosts |
 //! | `E2B_API_URL`, `E2B_SANDBOX_URL`, `E2B_API_KEY` | a load balancer in front of them |
+//! | `E2B_VOLUME_API_URL` | the same load balancer |
 //! | `TIDEPOOL_TEST_FAULTS` | a socket that takes a line and answers `ok` |
 //!
 //! The line is `kill-sandbox NAME` for the processes of a sandbox, or `kill-host NAME` for its
@@ -71,6 +72,7 @@ pub fn run_client(command: &mut Command) -> ExitStatus {
         )
         .env("TIDEPOOL_TEST_FAULTS", faults)
         .envs([("E2B_API_URL", &url), ("E2B_SANDBOX_URL", &url)])
+        .env("E2B_VOLUME_API_URL", &url)
         .env("E2B_API_KEY", E2B_KEY);
     let mut client = ChildGuard(spawn_in(&netns, command).expect("the client starts"));
     loop {

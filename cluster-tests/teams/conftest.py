@@ -161,7 +161,7 @@ def found(operator, join):
 @pytest.fixture
 def gateway(hosts, monkeypatch):
     url = f"http://{hosts[1].e2b_address}"
-    for name in ["E2B_API_URL", "E2B_SANDBOX_URL"]:
+    for name in ["E2B_API_URL", "E2B_SANDBOX_URL", "E2B_VOLUME_API_URL"]:
         monkeypatch.setenv(name, url)
     with httpx.Client(base_url=url, timeout=120) as client:
         yield client

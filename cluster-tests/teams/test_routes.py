@@ -7,7 +7,7 @@ import re
 import subprocess
 
 import httpx
-from e2b import Sandbox, Secret, Template
+from e2b import Sandbox, Secret, Template, Volume
 from hosts import OPS
 
 from conftest import ADDRESSES, BINARIES, open_http
@@ -59,9 +59,10 @@ def test_every_route_of_the_document(operator, found, join):
     owner.cli("exec private -- sh -c", "echo private >/root/note")
     owner.cli("image tag root private")
     owner.cli("secret set private --host api.good.test", stdin="a long value")
+    owner.client.create_volume("private").write("/root/note", "private")
     revoked, reader, other = join_others(operator, found, join, owner.team)
     document, stranger = owner.http.get("/v1/openapi.json").json(), open_http(ADDRESSES[0], {})
-    views = ["turn list private", "image list", "secret list", "events"]
+    views = ["turn list private", "image list", "secret list", "volume list", "events"]
     before, wrong, tried = [owner.cli(view) for view in views], [], 0
 
     for (path, item), method in itertools.product(document["paths"].items(), METHODS):
@@ -91,7 +92,8 @@ def test_every_route_of_the_document(operator, found, join):
             _, text = send(other.http, method, path, **request)
             assert not re.search(rf"private\b|{victim}", text), (path, text)
         for client, name, expected in cases:
-            values = {"sandbox": name, "image": name, "secret": name, "team": owner.team}
+            values = dict.fromkeys(["sandbox", "image", "secret", "volume"], name)
+            values |= {"team": owner.team}
             status, text = send(client, method, fill(path, values), **request)
             if status not in expected:
                 wrong.append(f"{method} {fill(path, values)}: {status} for {expected}: {text:.200}")
@@ -119,6 +121,7 @@ def test_every_route_of_the_gateway(operator, found, join, gateway):
     victim = Sandbox.create("root", 3600, metadata={"private": "private"}, **key)
     template = Template.build(Template().from_template("root"), "private", **key)
     secret = Secret.create("private", "a long value", **key).secret_id
+    Volume.create("private", **key)
     leaver = join(owner.team)
     ended = Sandbox.connect(victim.sandbox_id, 3600, api_key=leaver.token)._envd_access_token
     operator("token revoke", leaver.token[4:20])
@@ -138,6 +141,7 @@ def test_every_route_of_the_gateway(operator, found, join, gateway):
         is_served = False
         for path, method, caller in itertools.product(spellings, METHODS, callers):
             values = {"id": template.template_id if "templates" in path else victim.sandbox_id}
+            values |= {"id": "private"} if "/volume" in path else {}
             values |= {"build": template.build_id, "secret": secret, "name": "private"}
             url = fill(path, values | {"hash": "a" * 64})
             headers = dict(zip(["X-API-Key", "X-Access-Token"], callers[caller], strict=True))

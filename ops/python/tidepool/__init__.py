@@ -3,8 +3,8 @@
     with tidepool.Client() as client, client.create("debian") as sandbox:
         print(sandbox.exec("uname -a").text)
 
-Layers, from the top: `adapters`, `sync`, `client`, `builds`, `sandbox`, then `commands`, `files`,
-`ports`, `egress`, `monitoring` and `renewals`, then `api`, `endpoints`.
+Layers, from the top: `adapters`, `sync`, `client`, `builds`, `sandbox`, `volumes`, then `commands`,
+`files`, `ports`, `egress`, `monitoring` and `renewals`, then `api`, `endpoints`.
 `sync` runs the async logic on a thread.
 """
 
@@ -27,6 +27,7 @@ from .monitoring import Condition, Event, EventPage, Health, MissedEventsError
 from .patches import Patch
 from .projects import Project
 from .records import (
+    AttachedVolume,
     ExecResult,
     Exit,
     FileEvent,
@@ -39,7 +40,8 @@ from .records import (
     Started,
 )
 from .sandbox import AsyncSandbox
-from .sync import Client, Command, Egress, Files, Sandbox
+from .sync import Client, Command, Egress, Files, Sandbox, Volume
+from .volumes import AsyncVolume, VolumeEntry, VolumeInfo
 
 __all__ = [
     "AsyncClient",
@@ -47,6 +49,8 @@ __all__ = [
     "AsyncEgress",
     "AsyncFiles",
     "AsyncSandbox",
+    "AsyncVolume",
+    "AttachedVolume",
     "BuildError",
     "Client",
     "Command",
@@ -81,5 +85,8 @@ __all__ = [
     "TidepoolError",
     "TransactionInfo",
     "UnavailableError",
+    "Volume",
+    "VolumeEntry",
+    "VolumeInfo",
     "WriteInfo",
 ]

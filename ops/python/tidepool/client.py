@@ -25,13 +25,14 @@ from .projects import Paths, Project, find_compose_files, list_paths, read_proje
 from .records import ImageInfo, Json, OnExpiry, SandboxInfo, parse_record, parse_sandbox
 from .renewals import Renewer
 from .sandbox import AsyncSandbox, make_name
+from .volumes import AsyncVolume, VolumeInfo, format_mounts, locate_volume, parse_volume
 
 RETRY_TIME_S = 120
 UPLOAD_PIECE_BYTES = 1 << 20
 MAX_TTL_S = (1 << 32) - 1
 # At the plain route, an older host would create the sandbox without these.
 STRICT_FIELDS = {"needs", "egress", "sleep_after_s", "isolation", "host"}
-STRICT_FIELDS |= {"ttl_s", "on_expiry", "labels", "group"}
+STRICT_FIELDS |= {"ttl_s", "on_expiry", "labels", "group", "volumes", "image_mounts"}
 
 
 class FileContent:
@@ -108,6 +109,8 @@ class AsyncClient:
         ttl: int | None = None,
         on_expiry: OnExpiry = "sleep",
         labels: Mapping[str, str] | None = None,
+        volumes: Mapping[str, str] | None = None,
+        image_mounts: Mapping[str, str] | None = None,
     ) -> AsyncSandbox:
         """Starts a sandbox. `cwd`, `env` and `user` are the defaults of its commands.
 
@@ -130,6 +133,9 @@ class AsyncClient:
         With a `ttl` in seconds, this client renews the sandbox until it is closed. So long after
         the last renewal, the sandbox sleeps, or is deleted if `on_expiry` is "remove". Forks
         inherit both, and the `labels`.
+
+        `volumes` has the name of a volume for each path. The sandbox is the volume's only writer,
+        unless the name ends in `:ro`. `image_mounts` has an image for each path, read-only.
 
         With the durability `journaled`, a result returns before its checkpoint. If the host dies
         in between, the command runs again, and the next result has `diverged` if that went
@@ -177,6 +183,10 @@ class AsyncClient:
             request["on_expiry"] = on_expiry
         if labels:
             request["labels"] = dict(labels)
+        if volumes:
+            request["volumes"] = format_mounts(volumes)
+        if image_mounts:
+            request["image_mounts"] = [{"path": p, "image": i} for p, i in image_mounts.items()]
         info = await self._send_creation(request, "" if wait is None else "no_room")
         self._renewer.begin(info["id"], info.get("lifetime"))
         sandbox = AsyncSandbox(self._api, info, renewer=self._renewer)
@@ -321,6 +331,18 @@ class AsyncClient:
             sandbox = AsyncSandbox(self._api, fields, renewer=self._renewer)
             await sandbox.remove(keep_checkpoints=keep_checkpoints)
         return chosen
+
+    async def create_volume(self, name: str) -> AsyncVolume:
+        """Creates an empty volume. A name that is taken raises `ConflictError`."""
+        info = await self._api.call("POST", locate_volume(name), json={"key": make_key()})
+        return AsyncVolume(self._api, info["name"])
+
+    async def get_volume(self, name: str) -> AsyncVolume:
+        info = await self._api.call("GET", locate_volume(name))
+        return AsyncVolume(self._api, info["name"])
+
+    async def list_volumes(self) -> list[VolumeInfo]:
+        return [parse_volume(info) for info in await self._api.call("GET", "volumes")]
 
     async def set_secret(self, name: str, value: str, *, hosts: list[str]) -> SecretInfo:
         """Stores or replaces a secret, which only `hosts` get, and no sandbox sees."""

@@ -7,8 +7,8 @@ import asyncio
 import builtins
 import io
 import tempfile
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import aclosing, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import IO, Any
 
@@ -63,14 +63,8 @@ class AsyncFiles:
         self, path: str, target: str | Path, *, max_bytes: int | None = None
     ) -> None:
         """Streams a file out of the sandbox. A failure leaves `target` as it was."""
-        partial = Path(target).with_name(f".tidepool-{make_key()}")
-        partial.parent.mkdir(parents=True, exist_ok=True)
-        try:
-            with partial.open("xb") as content:
-                await self._receive_content(content, max_bytes, path=path)
-            partial.replace(target)
-        finally:
-            partial.unlink(missing_ok=True)
+        with replace_file(Path(target)) as content:
+            await self._receive_content(content, max_bytes, path=path)
 
     async def upload_dir(self, source: str | Path, path: str) -> FileInfo:
         """Copies the entries of a local directory into `path`."""
@@ -133,32 +127,12 @@ class AsyncFiles:
 
     async def _receive_content(self, file: IO[bytes], max_bytes: int | None, **query: Any) -> None:
         url, params = f"{self._url}/content", self._add_defaults(query)
-        retry, downloads = Retry(self._api, self._sandbox_id), 0
-        while downloads < MAX_BROKEN_DOWNLOADS:
-            async with retry, self._api.open("GET", url, params=params) as response:
-                retry.note_progress()
-                downloads += 1
-                file.seek(0)
-                file.truncate()
-                async for chunk in response.aiter_raw():
-                    check_size(query["path"], file.tell() + len(chunk), max_bytes)
-                    file.write(chunk)
-                return
-        raise TidepoolError(
-            f"reading {query['path']} broke off {downloads} times; check that all of it is readable"
-        )
+        await receive_content(self._api, url, params, file, max_bytes, needs=self._sandbox_id)
 
     async def _send_content(self, file: IO[bytes], **query: Any) -> FileInfo:
         url, params = f"{self._url}/content", self._add_defaults(query | {"key": make_key()})
-        retry = Retry(self._api, self._sandbox_id)
-        file.seek(0)
-        start = file.read(CHUNK_BYTES)
-        while True:
-            # The host writes a small file faster if it knows the length.
-            content = start if len(start) < CHUNK_BYTES else read_chunks(file)
-            request = self._api.open("PUT", url, params=params, content=content)
-            async with retry, request as response:
-                return parse_record(FileInfo, await read_result(response))
+        info = await send_content(self._api, url, params, file, needs=self._sandbox_id)
+        return parse_record(FileInfo, info)
 
     async def _get(self, action: str, **query: Any) -> Any:
         url, params = f"{self._url}/{action}", self._add_defaults(query)
@@ -171,6 +145,51 @@ class AsyncFiles:
     def _add_defaults(self, fields: Json) -> Json:
         fields = fields | {"user": self._user, "service": self._service}
         return {name: value for name, value in fields.items() if value is not None}
+
+
+@contextmanager
+def replace_file(target: Path) -> Iterator[IO[bytes]]:
+    """Gives a new file, which takes the place of `target` unless the `with` block fails."""
+    partial = target.with_name(f".tidepool-{make_key()}")
+    partial.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        with partial.open("xb") as content:
+            yield content
+        partial.replace(target)
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+async def receive_content(
+    api: Api, url: str, params: Json, file: IO[bytes], max_bytes: int | None, *, needs: str = ""
+) -> None:
+    retry, downloads = Retry(api, needs), 0
+    while downloads < MAX_BROKEN_DOWNLOADS:
+        async with retry, api.open("GET", url, params=params) as response:
+            retry.note_progress()
+            downloads += 1
+            file.seek(0)
+            file.truncate()
+            async for chunk in response.aiter_raw():
+                check_size(params["path"], file.tell() + len(chunk), max_bytes)
+                file.write(chunk)
+            return
+    raise TidepoolError(
+        f"reading {params['path']} broke off {downloads} times; check that all of it is readable"
+    )
+
+
+async def send_content(
+    api: Api, url: str, params: Json, file: IO[bytes], *, needs: str = ""
+) -> Any:
+    retry = Retry(api, needs)
+    file.seek(0)
+    start = file.read(CHUNK_BYTES)
+    while True:
+        # The host writes a small file faster if it knows the length.
+        content = start if len(start) < CHUNK_BYTES else read_chunks(file)
+        async with retry, api.open("PUT", url, params=params, content=content) as response:
+            return await read_result(response)
 
 
 async def read_chunks(file: IO[bytes]) -> AsyncIterator[bytes]:

@@ -53,6 +53,15 @@ class Lifetime:
 
 
 @dataclass(frozen=True)
+class AttachedVolume:
+    """A volume or an image in a sandbox. The changes of a `copy` do not reach the volume."""
+
+    name: str
+    path: str
+    access: Literal["write", "read", "copy", "image"]
+
+
+@dataclass(frozen=True)
 class SandboxInfo:
     id: str
     name: str
@@ -70,6 +79,7 @@ class SandboxInfo:
     """Why it is on its host."""
     lifetime: Lifetime | None = None
     labels: dict[str, str] = field(default_factory=dict, hash=False)
+    volumes: tuple[AttachedVolume, ...] = ()
 
     @property
     def needs_restore(self) -> bool:
@@ -79,7 +89,8 @@ class SandboxInfo:
 
 def parse_sandbox(fields: Json) -> SandboxInfo:
     lifetime = fields.get("lifetime")
-    parsed = {"lifetime": lifetime and parse_record(Lifetime, lifetime)}
+    volumes = tuple(parse_record(AttachedVolume, volume) for volume in fields.get("volumes", ()))
+    parsed = {"lifetime": lifetime and parse_record(Lifetime, lifetime), "volumes": volumes}
     return parse_record(SandboxInfo, {"labels": {}} | fields | parsed)
 
 

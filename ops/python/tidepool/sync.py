@@ -15,6 +15,7 @@ from .egress import AsyncEgress
 from .files import AsyncFiles
 from .records import FileEvent
 from .sandbox import AsyncSandbox
+from .volumes import AsyncVolume
 
 
 class Command(Wrapper[AsyncCommand]):
@@ -74,6 +75,27 @@ class Egress(Wrapper[AsyncEgress]):
     commit = block(AsyncEgress.commit)
     abort = block(AsyncEgress.abort)
     get_transaction = block(AsyncEgress.get_transaction)
+
+
+class Volume(Wrapper[AsyncVolume]):
+    """A directory with a name, which outlives sandboxes."""
+
+    def __init__(self, inner: AsyncVolume) -> None:
+        super().__init__(inner)
+        self.name = inner.name
+
+    describe = block(AsyncVolume.describe)
+    read = block(AsyncVolume.read)
+    download = block(AsyncVolume.download)
+    write = block(AsyncVolume.write)
+    upload = block(AsyncVolume.upload)
+    list = block(AsyncVolume.list)
+    remove_path = block(AsyncVolume.remove_path)
+    remove = block(AsyncVolume.remove)
+
+
+def wait_for_volume(work: Awaitable[AsyncVolume]) -> Volume:
+    return Volume(wait_for(work))
 
 
 def wait_for_command(work: Awaitable[AsyncCommand]) -> Command:
@@ -171,6 +193,9 @@ class Client(Wrapper[AsyncClient]):
     get_image = block(AsyncClient.get_image)
     tag_image = block(AsyncClient.tag_image)
     remove_image = block(AsyncClient.remove_image)
+    create_volume = derive(AsyncClient.create_volume, wait_for_volume)
+    get_volume = derive(AsyncClient.get_volume, wait_for_volume)
+    list_volumes = block(AsyncClient.list_volumes)
     set_secret = block(AsyncClient.set_secret)
     list_secrets = block(AsyncClient.list_secrets)
     remove_secret = block(AsyncClient.remove_secret)

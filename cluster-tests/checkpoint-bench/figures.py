@@ -26,6 +26,7 @@ RATIOS = {
     "workspace_work_ratio": ("workspace_work_restored_ms", "workspace_work_never_restored_ms"),
     "group_fork_ratio": ("group_fork_ms", "group_start_ms"),
     "group_clean_turn_ratio": ("group_clean_turn_three_ms", "group_clean_turn_one_ms"),
+    "volume_attach_ratio": ("volume_attach_large_ms", "volume_attach_small_ms"),
     # Speeds, so here more is better.
     "upload_ratio": ("upload_mb_per_s", "synced_copy_mb_per_s"),
     "idle_turn_speedup_postgres": ("idle_turn_postgres_before_ms", "idle_turn_postgres_ms"),

@@ -15,7 +15,8 @@ parts:
   upload     1 GB of random bytes with the commit, beside a synced copy
   idle       `true` beside PostgreSQL, Vite and Chromium, on an earlier daemon and on this one
   workspace  rollback, fork, restore and a row's update with 1 GB of files, beside a hundredth
-  group      a fork of three services beside their start; a clean turn beside that of one
+  group      a fork of three services beside their start; a clean turn beside that of one;
+             a new sandbox with a volume of 1 GB, beside one of 10 MB
 """
 
 import argparse
@@ -28,12 +29,14 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
+from dataclasses import replace
 from http.client import HTTPException
 from pathlib import Path
 
 import file_parts
 import group_part
 import memory_parts
+import volume_part
 import workspace_part
 from figures import Figures
 from idle_part import PROGRAMS, measure_idle_turns
@@ -109,6 +112,13 @@ def prepare_inputs(options: argparse.Namespace) -> None:
     choose_programs()
 
 
+def measure_groups_and_volumes(part: Part, root: Path) -> None:
+    group_part.measure_groups(part, root)
+    directory = part.directory / "volumes"
+    directory.mkdir()
+    volume_part.measure_volumes(replace(part, directory=directory))
+
+
 def measure(name: str, part: Part, options: argparse.Namespace) -> None:
     parts: dict[str, Callable[[Part], None]] = {
         "small": memory_parts.measure_small,
@@ -125,7 +135,7 @@ def measure(name: str, part: Part, options: argparse.Namespace) -> None:
         "workspace": lambda part: workspace_part.measure_workspaces(
             part, options.workspace_root, options.workspace_files
         ),
-        "group": lambda part: group_part.measure_groups(part, options.servers_root),
+        "group": lambda part: measure_groups_and_volumes(part, options.servers_root),
     }
     parts[name](part)
 

@@ -57,6 +57,15 @@ def test_directory_comes_back_without_links_that_leave_it(sandbox, tmp_path):
     assert (down / "a/empty").is_dir()
 
 
+def test_directory_with_hard_links_can_be_uploaded_again(sandbox, tmp_path):
+    (tmp_path / "a").touch()
+    os.link(tmp_path / "a", tmp_path / "b")
+    for text in ["one", "two"]:
+        (tmp_path / "a").write_text(text)
+        sandbox.files.upload_dir(tmp_path, ".")
+        assert sandbox.exec("test a -ef b && cat a b").text == 2 * text
+
+
 def test_directory_with_special_files_gives_the_others(sandbox, tmp_path):
     sandbox.exec(["python3", "-c", "from socket import *; socket(AF_UNIX).bind('s')"], check=True)
     sandbox.exec("mkfifo fifo; touch file", check=True)

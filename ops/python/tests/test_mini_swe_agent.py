@@ -2,6 +2,7 @@ import mini_agent
 import pytest
 from cluster import IMAGE
 from minisweagent.models.test_models import DeterministicModel, make_output
+from minisweagent.run.benchmarks.swebench import get_sb_environment
 
 from tidepool import NotFoundError
 from tidepool.adapters.mini_swe_agent import SUBMIT_LINE, TidepoolEnvironment
@@ -22,3 +23,21 @@ def test_environment_reports_failures_and_ends_when_dropped(client):
     del environment
     with pytest.raises(NotFoundError):
         client.get(name)
+
+
+def test_command_that_cannot_start_is_an_observation():
+    environment = TidepoolEnvironment(image=IMAGE, cwd="/testbed")
+    assert environment.execute({"command": "mv /testbed /old"})["returncode"] == 0
+    for command, why in [("ls", "/testbed"), ("echo \0", "NUL"), ("echo \ud800", "")]:
+        result = environment.execute({"command": command})
+        assert result["returncode"] == -1 and why in result["exception_info"], result
+    environment.cleanup()
+
+
+@pytest.mark.parametrize("settings", [{}, {"image": "absent"}])
+def test_swe_bench_runner_uses_the_image_of_each_instance(settings):
+    name = f"{TidepoolEnvironment.__module__}.TidepoolEnvironment"
+    config = {"environment": {"environment_class": name, **settings}}
+    environment = get_sb_environment(config, {"instance_id": "a__b-1", "image_name": IMAGE})
+    assert environment.sandbox.describe().image == IMAGE
+    environment.cleanup()

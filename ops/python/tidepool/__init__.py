@@ -4,7 +4,7 @@
         print(sandbox.exec("uname -a").text)
 
 Layers, from the top: `adapters`, `sync`, `client`, `builds`, `sandbox`, `volumes`, then `commands`,
-`files`, `ports`, `egress`, `monitoring` and `renewals`, then `api`, `endpoints`.
+`files`, `ports`, `logs`, `egress`, `monitoring` and `renewals`, then `api`, `endpoints`.
 `sync` runs the async logic on a thread.
 """
 
@@ -23,6 +23,7 @@ from .errors import (
     UnavailableError,
 )
 from .files import AsyncFiles
+from .logs import Log, LogEntry
 from .monitoring import Condition, Event, EventPage, Health, MissedEventsError
 from .patches import Patch
 from .projects import Project
@@ -72,6 +73,8 @@ __all__ = [
     "ImageInfo",
     "InvalidError",
     "Lifetime",
+    "Log",
+    "LogEntry",
     "MissedEventsError",
     "NotFoundError",
     "Output",

@@ -13,6 +13,7 @@ from .commands import AsyncCommand, ExecOptions, build_request, stream_with_inpu
 from .egress import AsyncEgress, WriteInfo, WriteMode, parse_writes
 from .errors import CommandError, ConflictError, DeadSandboxError, NotFoundError, TidepoolError
 from .files import AsyncFiles
+from .logs import Log, LogEntry, LogOptions, fetch_page, follow_pages, parse_log
 from .output import collect_result
 from .patches import Patch, parse_patch
 from .ports import PortForwarder
@@ -115,6 +116,14 @@ class AsyncSandbox:
         return [
             AsyncCommand(self._api, self.id, job["request"], job["stdin_bytes"]) for job in jobs
         ]
+
+    async def read_log(self, **options: Unpack[LogOptions]) -> Log:
+        """Returns the output of the commands, the entrypoint and background servers so far."""
+        return parse_log(await fetch_page(self._api, self.id, dict(options)))
+
+    def follow_log(self, **options: Unpack[LogOptions]) -> AsyncGenerator[LogEntry, None]:
+        """Yields the log and all new output, until the sandbox is stopped, killed or removed."""
+        return follow_pages(self._api, self.id, dict(options))
 
     def forward_port(
         self, port: int, *, local_port: int = 0, service: str | None = None
@@ -235,6 +244,20 @@ class AsyncSandbox:
         """
         change = {"ttl_s": ttl, "on_expiry": on_expiry}
         self._renewer.begin(self.id, await self._renewer.renew(self.id, change))
+
+    async def resize(
+        self,
+        *,
+        memory_bytes: int | None = None,
+        disk_bytes: int | None = None,
+        pids: int | None = None,
+        cpus: float | None = None,
+    ) -> SandboxInfo:
+        """Raises limits, and keeps the processes. Only `cpus` can also be lowered."""
+        limits = {"memory_bytes": memory_bytes, "disk_bytes": disk_bytes, "pids": pids}
+        limits["cpu_millis"] = None if cpus is None else round(cpus * 1000)
+        info = await self._api.call("POST", f"{self._url}/resize", final="no_room", json=limits)
+        return parse_sandbox(info)
 
     async def sleep(self) -> None:
         """Takes a checkpoint and frees the host. The next call that needs the sandbox wakes it."""

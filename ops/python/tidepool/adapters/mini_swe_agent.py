@@ -3,6 +3,7 @@
 Set `environment_class: tidepool.adapters.mini_swe_agent.TidepoolEnvironment`.
 """
 
+import inspect
 import os
 import threading
 import weakref
@@ -12,7 +13,7 @@ from typing import Any
 from minisweagent.exceptions import Submitted
 from pydantic import BaseModel
 
-from .. import Client, Sandbox
+from .. import Client, InvalidError, Sandbox
 from ..blocking import is_loop_thread
 from ..sandbox import make_name
 from . import MAX_OUTPUT_BYTES, TTL_S, merge_output
@@ -32,6 +33,8 @@ class TidepoolConfig(BaseModel):
 
 class TidepoolEnvironment:
     def __init__(self, **settings: Any) -> None:
+        if image := find_instance_image():
+            settings["image"] = image
         self.config = config = TidepoolConfig(**settings)
         forwarded = {name: os.environ[name] for name in config.forward_env if name in os.environ}
         client = Client()
@@ -51,9 +54,15 @@ class TidepoolEnvironment:
     ) -> dict[str, Any]:
         argv = merge_output([*self.config.interpreter, action.get("command", "")])
         timeout = timeout or self.config.timeout
-        result = self.sandbox.exec(
-            argv, cwd=cwd or None, timeout=timeout, max_output=MAX_OUTPUT_BYTES
-        )
+        try:
+            result = self.sandbox.exec(
+                argv, cwd=cwd or None, timeout=timeout, max_output=MAX_OUTPUT_BYTES
+            )
+        except (InvalidError, UnicodeEncodeError) as error:
+            # The model can mend its command. A failure of the cluster still ends the run.
+            reason = f"The command could not start: {error}"
+            extra = {"exception_type": type(error).__name__, "exception": str(error)}
+            return {"output": "", "returncode": -1, "exception_info": reason, "extra": extra}
         if result.timed_out:
             reason = f"The command timed out after {timeout} seconds."
             return {"output": result.text, "returncode": -1, "exception_info": reason}
@@ -78,6 +87,17 @@ class TidepoolEnvironment:
         values = self.sandbox.exec("for field in s n r v m; do uname -$field; done").text
         names = ["system", "node", "release", "version", "machine"]
         return dict(zip(names, values.splitlines(), strict=False))
+
+
+def find_instance_image() -> str | None:
+    """Returns the image of the instance for which the SWE-bench runner makes an environment.
+
+    The runner passes that image only to the environments that it knows by name.
+    """
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_name != "get_sb_environment":
+        frame = frame.f_back
+    return None if frame is None else str(frame.f_locals["image_name"])
 
 
 def remove_sandbox(client: Client, sandbox: Sandbox) -> None:

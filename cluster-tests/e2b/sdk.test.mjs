@@ -88,6 +88,12 @@ testTwice('terminal keeps its shell and size', async (box) => {
   ok(await (await box()).pty.kill(first.pid))
 })
 
+testTwice('several files keep their odd names', async (box) => {
+  const paths = ['/odd/a\\\\b', '/odd/a\nb', '/odd/a"b']
+  const written = await (await box()).files.write(paths.map((path) => ({ path, data: path })))
+  equal(written.map((file) => file.path).join(), paths.join())
+})
+
 testTwice('files keep their contents', async (box, sandbox) => {
   equal((await (await box()).files.write('d/é', 'text')).path, '/home/user/d/é')
   await (await box()).files.write([{ path: '/a/1', data: 'one' }, { path: '/a/2', data: '' }])

@@ -16,6 +16,14 @@ from e2b import AsyncSandbox, FileType, PtySize, Sandbox, SandboxQuery, SandboxS
 
 # A number that lives only in the memory of a process.
 COUNTER = "mkfifo ask tell; while read <ask; do echo $((++n)) >tell; done"
+TRACED = """import ctypes, os, time
+if not os.fork(): ctypes.CDLL(None).ptrace(0, 0, 0, 0); open("traced", "w")
+time.sleep(1000)"""
+ECHO_HEADERS = """from http.server import *
+class Echo(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200); self.end_headers(); self.wfile.write(bytes(self.headers))
+HTTPServer(("", 8080), Echo).serve_forever()"""
 
 
 def count(sandbox):
@@ -73,6 +81,15 @@ def test_killed_command_stays_dead(box):
     assert not box().commands.kill(pid)
     with pytest.raises(e2b.NotFoundException):
         box.sandbox.commands.connect(pid)
+
+
+def test_input_and_kill_work_beside_a_process_that_cannot_be_saved(sandbox):
+    start(sandbox, f"python3 -c '{TRACED}'")
+    sandbox.commands.run("until [ -e traced ]; do sleep 0.02; done")
+    reader = sandbox.commands.run("cat >got", background=True, stdin=True)
+    sandbox.commands.send_stdin(reader.pid, "once\n")
+    wait_until(lambda: sandbox.files.read("got") == "once\n")
+    assert reader.kill()
 
 
 def test_commands_run_once_while_kills_come_at_any_moment(box):
@@ -250,7 +267,8 @@ def test_sandboxes_are_shown_listed_and_measured(create):
     assert 0 < sample.mem_used < sample.mem_total == 256 << 20 and sample.disk_used > 1 << 20
     url = f"{os.environ['E2B_API_URL']}/v2/sandboxes/{box().sandbox_id}/logs?search=numbers"
     log = httpx.get(url, headers={"X-API-Key": os.environ["E2B_API_KEY"]}, timeout=120)
-    assert len(log.json()["logs"]) == 1
+    [entry] = log.json()["logs"]
+    assert json.loads(entry["line"])["level"] == "info"
 
 
 def test_server_answers_at_its_host_name(box):
@@ -263,6 +281,16 @@ def test_server_answers_at_its_host_name(box):
     wait_until(lambda: fetch(box.sandbox).status_code == 404)
     box.sandbox.files.write("page", "hello")
     assert fetch(box()).text == "hello"
+
+
+def test_server_gets_the_usual_case_of_header_names(sandbox):
+    def fetch():
+        headers = {"Host": sandbox.get_host(8080), "X-Api-Key": "1"}
+        return httpx.get(os.environ["E2B_SANDBOX_URL"], headers=headers, timeout=120)
+
+    start(sandbox, f"python3 -c '{ECHO_HEADERS}'")
+    wait_until(lambda: fetch().status_code == 200)
+    assert {"Host:", "X-Api-Key:"} <= set(fetch().text.split())
 
 
 def test_creation_with_the_same_key_makes_one_sandbox():

@@ -31,7 +31,7 @@ def test_sandboxes_of_a_template_begin_with_its_running_server(tmp_path):
         Template(file_context_path=tmp_path)
         .from_image("small")
         .copy("code/*", "code")
-        .set_envs({"COLOUR": "teal"})
+        .set_envs({"COLOUR": "teal", "PATH": "/opt/x:$PATH"})
         .set_user("ann")
         .set_workdir("/app")
         .run_cmd("echo $COLOUR $(stat -c %U /home/user/code/server.py) >note")
@@ -43,6 +43,7 @@ def test_sandboxes_of_a_template_begin_with_its_running_server(tmp_path):
     assert Template.exists("served") and "[4] WORKDIR /app" in log
     first = run_in_new("served", f"cat note; id -un; pwd; {ASK}").splitlines()
     assert first[:3] == ["teal user", "ann", "/app"]
+    assert "/opt/x:" in run_in_new("served", "env | grep ^PATH=")
     assert run_in_new(built.template_id, ASK).strip() == first[3]
     # Without a network it cannot be a fork, and starts its own server.
     assert run_in_new("served", ASK, allow_internet_access=False).strip() != first[3]

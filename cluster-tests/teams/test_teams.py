@@ -164,6 +164,28 @@ def test_e2b_program_of_a_member_pauses_snapshots_and_serves(found, gateway, mon
     wait_until("it has ended", lambda: copy.sandbox_id not in member.list_names("sandbox"))
 
 
+def test_traffic_token_of_a_member_opens_only_contexts(operator, found, join, gateway):
+    member, other = found(), found()
+    reader = join(member.team, "--read-only")
+    sandbox = Sandbox.create("root", 3600, api_key=member.token)
+    foreign = Sandbox.create("root", 3600, api_key=other.token)
+    serve = "touch contexts execute; python3 -m http.server 49999"
+    sandbox.commands.run(serve, background=True, timeout=0)
+
+    def ask(path, token):
+        headers = {"Host": sandbox.get_host(49999), "E2B-Traffic-Access-Token": token}
+        return gateway.get(path, headers=headers).status_code
+
+    token = sandbox.traffic_access_token
+    wait_until("it serves", lambda: ask("/contexts", token) == 200)
+    assert ask("/execute", token) == ask("/contexts/%2e%2e/execute", token) == 401
+    forged = f"{reader.token[4:20]}.{token.partition('.')[2]}"
+    for wrong in ["", forged, foreign.traffic_access_token]:
+        assert ask("/contexts", wrong) == 401
+    operator("token revoke", member.token[4:20])
+    wait_until("the token has ended", lambda: ask("/contexts", token) == 401)
+
+
 def test_token_expires_and_goes_to_no_other_cluster(found, join):
     member = found()
     brief = join(member.team, "--expires 1s")
@@ -248,6 +270,13 @@ def test_quotas_of_cpus_memory_and_bytes(operator, found, join, tmp_path):
         far.cli("sandbox create b root --memory 512MiB")
     with refused("memory"):
         far.cli("sandbox create b root --memory 513MiB --cpus 0.5")
+    for limit, quota in [("--memory 1025MiB", "memory"), ("--cpus 1.6", "CPU")]:
+        with refused(quota):
+            far.cli(f"sandbox resize a {limit}")
+    far.cli("sandbox resize a --cpus 1.5")
+    with refused("CPU"):
+        far.cli("sandbox create b root --memory 512MiB --cpus 0.5")
+    far.cli("sandbox resize a --cpus 1")
     with tarfile.open(tmp_path / "image.tar", "w") as archive:
         archive.addfile(tarfile.TarInfo("empty"), io.BytesIO())
     far.cli("image import tiny", tmp_path / "image.tar")

@@ -1,5 +1,6 @@
 //! Takes one step: sends its requests, compares the responses with the model, and updates that.
 
+mod access;
 pub(crate) mod audit;
 mod e2b;
 mod egress;

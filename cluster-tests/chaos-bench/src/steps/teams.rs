@@ -6,6 +6,7 @@ use tidepool_cluster_tests::api::{Api, calls};
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::api::backup::RestoreBackup;
 
+use super::access::Visitor;
 use super::audit::check_state;
 use super::history::{list_removable, remove_checkpoint};
 use super::life::{forget_sandbox, restore_sandbox};
@@ -84,6 +85,15 @@ pub(super) fn visit_as_team(world: &mut World) -> Checked {
         .count();
     let is_within = seen.len() == 2 && (running < 2 || client.is_disturbed);
     Kind::BeyondRights.unless(is_within, || format!("{team} sees {listed}"))?;
+    if world.version >= Version::V0_5 {
+        let visitor = Visitor {
+            world,
+            team: &team,
+            token: secret,
+            sandbox: "b",
+        };
+        visitor.exchange_files()?;
+    }
 
     client.run_cli(&format!("token revoke {id}"))?;
     client.choice.set(client.choice.get() + 1);

@@ -77,8 +77,10 @@ pub(crate) async fn run(mut args: RunArgs, client: &Client, ui: Ui) -> Result<u8
     for PortMapping { listen, port } in mappings {
         forwards.push(Forward::bind(listen.unwrap_or(on_loopback(0)), port).await?);
     }
-    let created = create_with_login(&plan.request, client, ui).await;
-    let info = created.map_err(|failure| hint_at_pull(failure, &plan.request))?;
+    let info = match create_with_login(&plan.request, client, ui).await {
+        Err(failure) => return Err(hint_at_pull(failure, &plan.request.image, client).await),
+        Ok(info) => info,
+    };
     warn_about_gaps(&info, ui);
     let name = plan.request.name.clone();
     if plan.lacks_network {
@@ -114,11 +116,14 @@ pub(crate) async fn run(mut args: RunArgs, client: &Client, ui: Ui) -> Result<u8
 }
 
 /// Docker pulls any unknown image. Tidepool pulls only names that are clearly of a registry.
-fn hint_at_pull(failure: Failure, request: &CreateSandbox) -> Failure {
-    if failure.kind() != Some(ErrorKind::NotFound) || is_registry_name(&request.image) {
+async fn hint_at_pull(failure: Failure, image: &str, client: &Client) -> Failure {
+    if failure.kind() != Some(ErrorKind::NotFound)
+        || is_registry_name(image)
+        || client.ask(&calls::show_image(image)).await.is_ok()
+    {
         return failure;
     }
-    let image = shell_quote(&request.image);
+    let image = shell_quote(image);
     failure.hint(format!(
         "if the image is on Docker Hub: tidepool pull {image}"
     ))

@@ -37,7 +37,10 @@ const COMMANDS: &[(&str, &str)] = &[
     ("tag", "use `tidepool image tag IMAGE NAME`"),
     ("unpause", "use `tidepool sandbox resume NAME`"),
     ("update", "use `tidepool sandbox resize NAME --memory SIZE --cpus N`"),
+    ("update", "use `tidepool sandbox resize NAME`"),
     ("version", "use `tidepool --version`, or `tidepool status` for the daemon"),
+    ("volume inspect", "use `tidepool volume show VOLUME`"),
+    ("volume prune", "see `tidepool volume list`, and use `tidepool volume rm VOLUME`"),
     ("wait", "run the command without -d, or watch it with `tidepool command list NAME`"),
 ];
 
@@ -89,6 +92,10 @@ pub(super) fn find_advice(
     if lists("build, image build, sandbox create", command) && has_network_value(error, words) {
         let advice = "write --network alone to have a network, and leave it out to have none";
         return Some(format!("`--network` takes no word after it; {advice}"));
+    }
+    if command == "volume ls" && error.kind() == ErrorKind::MissingRequiredArgument {
+        let text = "`tidepool volume ls VOLUME` lists files; `tidepool volume list` lists volumes";
+        return Some(text.into());
     }
     if error.kind() != ErrorKind::UnknownArgument {
         return None;

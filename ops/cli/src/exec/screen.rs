@@ -160,7 +160,7 @@ impl Perform for Modes {
             // The shape of the cursor.
             (b" ", b'q') => self.note("\x1b[0 q", has_value),
             // The two protocols that report keys with their modifiers.
-            (b">", b'm') => self.note("\x1b[>4m", matches!(numbers[..], [4, 1..])),
+            (b">", b'm') => self.note("\x1b[>4m", matches!(numbers[..], [4, 1..=3])),
             (b">" | b"<", b'u') => self.note("\x1b[<u", marks == b">"),
             _ => {}
         }

@@ -50,7 +50,9 @@ const COMMON_LINES: [(&str, Outcome); 40] = [
     ("run -d --rm app", Refuses(2, "--on-expiry remove")),
     ("run --name web -e A=1 -e TERM --env-file vars app", Does(
         &[r#"POST /sandboxes {"env":["B='x y' $A","A=1","TERM=xterm-test"]}"#, EXEC], "")),
-    ("run --name web -v data:/data app", Does(&[CREATE, r#"POST /exec {"argv":["start","serve"]}"#], "")),
+    ("run --name web -v data:/data app", Does(
+        &[r#"POST /sandboxes {"volumes":[{"name":"data","path":"/data"}]}"#,
+          r#"POST /exec {"argv":["start","serve"]}"#], "")),
     ("run --name web -v /srv:/code:ro -w /code app make", Does(
         &[r#"POST /sandboxes {"cwd":"/code",
               "mounts":[{"source":"/srv","target":"/code","read_only":true}]}"#,
@@ -85,7 +87,7 @@ const COMMON_LINES: [(&str, Outcome); 40] = [
 
 /// Lines in which the habits of Docker meet the forms of earlier releases.
 #[rustfmt::skip]
-const MIXED_LINES: [(&str, Outcome); 17] = [
+const MIXED_LINES: [(&str, Outcome); 18] = [
     ("run --name web --image app --network none -- id", Does(
         &[r#"POST /sandboxes {"network":false}"#, r#"POST /exec {"argv":["id"]}"#], "")),
     ("run --name web --image app -itv /a:/b -v /c:/d ls -v e:f", Does(
@@ -112,6 +114,7 @@ const MIXED_LINES: [(&str, Outcome); 17] = [
     ("build --network=host -t app .", Refuses(2, "write --network alone")),
     ("image build -t app .", Refuses(2, "tidepool build -t NAME DIR")),
     ("image inspect app", Refuses(2, "tidepool inspect IMAGE")),
+    ("volume ls", Refuses(2, "tidepool volume list")),
     ("top web", Refuses(2, "tidepool command list NAME")),
 ];
 

@@ -13,6 +13,8 @@ use tidepool_proto::tree::Kind;
 use tidepool_proto::{CheckpointId, ErrorKind};
 use tidepool_scheduler_core::changes::VisibleRoot;
 use tidepool_scheduler_core::diff::printable;
+use tidepool_scheduler_core::groups::GroupSpec;
+use tidepool_scheduler_core::groups::volumes::{VOLUMES_DIR, list_bound, locate_source};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 use tidepool_scheduler_core::patch_paths::{GitFile, GitMode, PatchChange, select_changes};
 
@@ -104,10 +106,37 @@ fn check_dir(sandbox: &Sandbox, dir: &str) -> Result<()> {
         let text = format!("the directory {dir:?} is not an absolute path, such as /code");
         return Err(HostError::invalid(text));
     }
+    if let Some(plan) = &sandbox.record.spec.group {
+        return check_dir_of_group(plan, dir);
+    }
     let mut mounts = sandbox.record.spec.mounts.iter();
     match mounts.find(|mount| Path::new(dir).starts_with(&mount.target)) {
         Some(_) => Err(HostError::invalid(format!(
             "{dir} is mounted from the host, so no checkpoint has its files"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// The checkpoint of a group has a directory for each service, and one for the mounted volumes.
+fn check_dir_of_group(plan: &GroupSpec, dir: &str) -> Result<()> {
+    let path = dir.trim_start_matches('/');
+    let (first, rest) = path.split_once('/').unwrap_or((path, ""));
+    if first.is_empty() || first == VOLUMES_DIR {
+        return Ok(());
+    }
+    let Some(service) = plan.services().iter().position(|s| s.name == first) else {
+        let text = format!("in a group, a path begins with its service: /SERVICE{dir}");
+        return Err(HostError::invalid(text));
+    };
+    let inside = Path::new("/").join(rest);
+    let mounts = list_bound(&plan.group, service).into_iter();
+    let above = mounts.filter(|mount| inside.starts_with(&mount.target));
+    match above.max_by_key(|mount| mount.target.len()) {
+        Some(mount) => Err(HostError::invalid(format!(
+            "{first} has a volume at {}; its files are below /{}",
+            mount.target,
+            locate_source(mount).display()
         ))),
         None => Ok(()),
     }

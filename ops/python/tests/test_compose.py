@@ -6,6 +6,8 @@ import inspect_ai
 import pytest
 from cluster import IMAGE
 from inspect_ai.dataset import Sample
+from inspect_ai.solver import Generate, Solver, TaskState, solver
+from inspect_ai.util import sandbox
 
 from tidepool.adapters.compose import Service, expand_text
 from tidepool.adapters.inspect_ai import load_service
@@ -22,6 +24,29 @@ services:
     network_mode: none
     init: true
 """
+
+
+GROUP = f"""
+services:
+  db:
+    image: {IMAGE}
+    command: sh -c 'echo hidden >/secret; exec sleep 999'
+    healthcheck: {{test: test -s /secret}}
+  agent: {{image: {IMAGE}, x-default: true}}
+networks: {{default: {{internal: true}}}}
+"""
+
+
+@solver
+def check_services() -> Solver:
+    async def solve(state: TaskState, generate: Generate) -> TaskState:
+        assert await sandbox("db").read_file("/secret") == "hidden\n"
+        assert (await sandbox("db").exec(["cat", "/given"])).stdout == "for db"
+        assert (await sandbox().exec(["getent", "hosts", "db"])).success
+        assert not (await sandbox().exec(["test", "-e", "/secret", "-o", "-e", "/given"])).success
+        return state
+
+    return solve
 
 
 def load_text(directory: Path, keys: str, rest: str = "") -> Service:
@@ -45,6 +70,15 @@ def test_samples_run_in_the_sandboxes_of_their_files(tmp_path: Path) -> None:
         for name, check in checks.items()
     ]
     task = inspect_ai.Task(samples, solver=[])
+    [log] = inspect_ai.eval(task, model="mockllm/model", log_dir=str(tmp_path / "logs"))
+    assert log.status == "success", log.error
+
+
+def test_each_service_of_a_project_is_an_environment(tmp_path: Path) -> None:
+    (tmp_path / "compose.yaml").write_text(GROUP)
+    sample = Sample("", files={"db:/given": "for db"})
+    config = ("tidepool", f"{tmp_path}/compose.yaml")
+    task = inspect_ai.Task([sample], solver=check_services(), sandbox=config)
     [log] = inspect_ai.eval(task, model="mockllm/model", log_dir=str(tmp_path / "logs"))
     assert log.status == "success", log.error
 
@@ -73,8 +107,7 @@ def test_limits_networks_and_variables_mean_what_they_do_in_compose(tmp_path: Pa
 @pytest.mark.parametrize(
     ("keys", "rest", "words"),
     [
-        ("", "  db: {image: c}", "several services: a, db"),
-        ("privileged: true, volumes: [.:/x]", "", "privileged, volumes"),
+        ("privileged: true, volumes: ['/sys:/x']", "", "volumes: /sys, services.a.privileged"),
         ("network_mode: host", "", "network_mode: host"),
         ("deploy: {resources: {reservations: {devices: [{count: 1}]}}}", "", "devices"),
         ("build: {ssh: [default]}", "", "build.ssh"),
@@ -86,3 +119,8 @@ def test_unsupported_part_is_refused_by_name(
 ) -> None:
     with pytest.raises(ValueError, match=f"compose.yaml: .*{words}"):
         load_text(tmp_path, keys, rest)
+
+
+def test_several_services_are_no_plain_service(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="several services: a, db"):
+        load_text(tmp_path, "", "  db: {image: c}")

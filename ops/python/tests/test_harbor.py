@@ -41,3 +41,45 @@ def test_task_with_only_a_dockerfile_is_solved_by_its_oracle(tmp_path):
     [trial] = [json.loads(path.read_text()) for path in jobs.glob("*/*/result.json")]
     assert trial["exception_info"] is None
     assert trial["verifier_result"]["rewards"] == {"reward": 1.0}
+
+
+SIDECAR = """
+services:
+  main:
+    depends_on: {judge: {condition: service_healthy}}
+    volumes: [mail:/mail]
+  judge:
+    image: ${MAIN_IMAGE_NAME}
+    command: sh -c 'echo $$((6 * 7)) >/mail/hint; echo $MEMORY >/verdict; exec sleep 999'
+    healthcheck: {test: test -s /verdict}
+    volumes: [mail:/mail, '${HOST_VERIFIER_LOGS_PATH}:${ENV_VERIFIER_LOGS_PATH}']
+volumes: {mail: }
+"""
+COLLECTION = """
+artifacts = [{source = "/kept", service = "judge"}]
+[[verifier.collect]]
+service = "judge"
+command = "cat /verdict /mail/sent >/kept"
+[environment]
+network_mode = "no-network"
+memory_mb = 512
+"""
+
+
+@long
+def test_task_with_a_sidecar_is_solved_and_its_artifact_collected(tmp_path):
+    task = shutil.copytree(TASK, tmp_path / "sidecar_task")
+    (task / "task.toml").write_text(COLLECTION)
+    (task / "environment/Dockerfile").write_text(f"FROM {IMAGE}\nWORKDIR /app\n")
+    (task / "environment/docker-compose.yaml").write_text(SIDECAR)
+    (task / "solution/solve.sh").write_text(
+        "#!/bin/bash\ngetent hosts judge && cp /mail/hint answer && echo done >/mail/sent\n"
+    )
+    harbor, jobs = Path(os.environ["TIDEPOOL_TEST_HARBOR"], "bin/harbor"), tmp_path / "jobs"
+    command = [harbor, "run", "--path", task, "--agent", "oracle", "--jobs-dir", jobs]
+    command += ["--env", "tidepool.adapters.harbor:TidepoolEnvironment"]
+    subprocess.run(command, cwd=tmp_path, check=True)
+    [trial] = [json.loads(path.read_text()) for path in jobs.glob("*/*/result.json")]
+    assert trial["exception_info"] is None
+    assert trial["verifier_result"]["rewards"] == {"reward": 1.0}
+    assert [path.read_text() for path in jobs.rglob("kept")] == ["512M\ndone\n"]

@@ -234,10 +234,7 @@ class AsyncClient:
             "env_files": None if env_files is None else list(map(str, list_paths(env_files))),
             "profiles": list(profiles),
         }
-        project = await read_project(self._api, request, variables, texts or {})
-        for warning in project.warnings:
-            logging.getLogger("tidepool").warning("%s", warning)
-        return project
+        return await read_project(self._api, request, variables, texts or {})
 
     async def provide_images(
         self, project: Project, *, on_log: Callable[[str], object] | None = None

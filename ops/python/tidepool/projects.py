@@ -1,5 +1,7 @@
 """Compose projects: sends a host the files that its reader asks for. `client.py` calls it."""
 
+import functools
+import logging
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -85,6 +87,12 @@ def select_variables(contents: Mapping[str, str | None], variables: Mapping[str,
     return {name: text for name, text in variables.items() if words.issuperset(WORD.findall(name))}
 
 
+@functools.lru_cache(maxsize=1024)
+def warn_once(path: str, warning: str) -> None:
+    """An evaluation reads the same project for each of its samples."""
+    logging.getLogger("tidepool").warning("%s: %s", path, warning)
+
+
 async def read_project(
     api: Api, request: Json, variables: Mapping[str, str] | None, texts: Mapping[Path, str]
 ) -> Project:
@@ -102,6 +110,8 @@ async def read_project(
         except NotFoundError as error:
             raise NotFoundError("Compose files need a host of 0.5 or newer") from error
         if project := reading.get("project"):
+            for warning in project["warnings"]:
+                warn_once(str(Path(request["files"][0]).parent), warning)
             keys = ["name", "warnings", "ignored", "group", "images", "copies"]
             return Project(**{key: project[key] for key in keys})
         wanted = reading["paths"]

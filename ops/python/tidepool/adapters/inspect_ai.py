@@ -7,8 +7,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import yaml
-from dotenv import dotenv_values
 from inspect_ai.solver import TaskState
 from inspect_ai.util import (
     ComposeConfig,
@@ -27,9 +25,17 @@ from inspect_ai.util import SandboxEnvironmentLimits as Limits
 from pydantic import BaseModel
 
 from .. import AsyncClient, AsyncSandbox, InvalidError, UnavailableError
+from ..records import Json
 from ..sandbox import make_name
 from . import TTL_S, adopt_sandbox
-from .compose import Service, read_service
+from .compose import (
+    Service,
+    convert_project,
+    describe_document,
+    find_obstacle,
+    read_now,
+    read_service,
+)
 from .service import ServiceImages, start_service
 
 NAME_PREFIX = "inspect"
@@ -50,48 +56,85 @@ class TidepoolConfig(BaseModel, frozen=True, extra="forbid"):
     disk_bytes: int | None = None
 
 
-class ComposeLoader(yaml.SafeLoader):
-    """Leaves values as text. By YAML 1.1, `no` would be a boolean and `1:30` a number."""
+def describe_config(config: str | ComposeConfig, metadata: dict[str, str]) -> Json:
+    """Returns the arguments of `read_compose`."""
+    if isinstance(config, ComposeConfig):
+        document = config.model_dump(mode="json", by_alias=True, exclude_none=True)
+        return describe_document(document, Path.cwd()) | {"env_files": []}
+    variables = dict(os.environ)
+    for key, value in metadata.items():
+        variables[f"SAMPLE_METADATA_{key.replace(' ', '_').upper()}"] = str(value)
+    return {"files": config, "variables": variables}
 
-    yaml_implicit_resolvers = {
-        first: [(tag, form) for tag, form in resolvers if tag.endswith((":null", ":merge"))]
-        for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
-    }
+
+def describe_dockerfile(config: str | ComposeConfig) -> Service | None:
+    """For a Dockerfile, returns the same settings as in inspect_ai's Docker sandbox."""
+    if not isinstance(config, str) or not is_dockerfile((path := Path(config).absolute()).name):
+        return None
+    return Service(
+        name="default",
+        image=None,
+        pull={},
+        build={"context": path.parent, "dockerfile": path, "network": True},
+        create={"network": False},
+        entrypoint=None,
+        command=["tail", "-f", "/dev/null"],
+        has_stdin=False,
+        hosts=[],
+        healthcheck=None,
+        ignored=[],
+        image_check={},
+    )
 
 
 def read_env_file(path: Path) -> dict[str, str]:
-    with path.open(encoding="utf-8-sig") as file:
-        return {key: text for key, text in dotenv_values(stream=file).items() if text is not None}
+    """Returns the variables that a service would get from this `env_file`."""
+    document = {"services": {"a": {"image": "none", "env_file": path.name.replace("$", "$$")}}}
+    return dict(read_service(document, path.absolute().parent, os.environ).create["env"])
 
 
 def load_service(config: str | ComposeConfig, metadata: dict[str, str]) -> Service:
-    if isinstance(config, ComposeConfig):
-        document = config.model_dump(by_alias=True, exclude_none=True)
-        return read_service(document, Path.cwd(), os.environ, read_env_file)
-    path = Path(config).absolute()
-    if is_dockerfile(path.name):
-        # The same settings as in inspect_ai's Docker sandbox.
-        build = {"dockerfile": path.name}
-        service = {"build": build, "command": "tail -f /dev/null", "network_mode": "none"}
-        return read_service({"services": {"default": service}}, path.parent, {}, read_env_file)
-    defaults = path.with_name(".env")
-    variables = (read_env_file(defaults) if defaults.is_file() else {}) | dict(os.environ)
-    for key, value in metadata.items():
-        variables[f"SAMPLE_METADATA_{key.replace(' ', '_').upper()}"] = str(value)
-    try:
-        document = yaml.load(path.read_bytes(), ComposeLoader)
-        return read_service(document, path.parent, variables, read_env_file)
-    except (ValueError, yaml.YAMLError) as error:
-        raise ValueError(f"{path}: {error}") from None
+    """Reads a configuration that is one plain service, and blocks."""
+    if service := describe_dockerfile(config):
+        return service
+    return convert_project(read_now(describe_config(config, metadata)))
+
+
+async def start_config(
+    client: AsyncClient,
+    config: str | ComposeConfig,
+    metadata: dict[str, str],
+    images: ServiceImages,
+) -> tuple[AsyncSandbox, dict[str, str | None]]:
+    """Returns the sandbox, and the service of each environment. The default comes first."""
+    name = make_name(NAME_PREFIX)
+    if not (service := describe_dockerfile(config)):
+        try:
+            project = await client.read_compose(**describe_config(config, metadata))
+        except InvalidError as error:
+            raise ValueError(str(error)) from None
+        if find_obstacle(project):
+            project = await images.provide_images(client, project)
+            network = project.wants_network
+            group = await client.create(project, name=name, network=network, ttl=TTL_S)
+            return group, {member: member for member in project.services}
+        service = convert_project(project)
+    image = await images.provide_image(client, service)
+    return await start_service(client, service, image, name), {service.name: None}
 
 
 @sandboxenv(name="tidepool")
 class TidepoolEnvironment(SandboxEnvironment):
-    def __init__(self, client: AsyncClient, sandbox: AsyncSandbox) -> None:
+    def __init__(
+        self, client: AsyncClient, sandbox: AsyncSandbox, service: str | None = None
+    ) -> None:
         super().__init__()
         self.client = client
         self.sandbox = sandbox
+        self.service = service
         self.is_resumable = False
+        # All environments of the sample. They share the client and the sandbox.
+        self.siblings = [self]
 
     @classmethod
     def config_deserialize(cls, config: dict[str, Any]) -> TidepoolConfig:
@@ -119,15 +162,18 @@ class TidepoolEnvironment(SandboxEnvironment):
                 f"{task_name} has the sandbox configuration {config!r}; "
                 "pass a Dockerfile, a Compose file or a TidepoolConfig, or set TIDEPOOL_IMAGE"
             )
-        client, name = AsyncClient(), make_name(NAME_PREFIX)
+        client = AsyncClient()
         try:
             if isinstance(config, TidepoolConfig):
+                name = make_name(NAME_PREFIX)
                 created = await client.create(name=name, ttl=TTL_S, **config.model_dump())
                 return {"default": cls(client, created)}
-            service = load_service(config, metadata)
             images = _images_by_task.setdefault(task_name, ServiceImages())
-            provided = await images.provide_image(client, service)
-            return {service.name: cls(client, await start_service(client, service, provided, name))}
+            created, services = await start_config(client, config, metadata, images)
+            environments = {key: cls(client, created, member) for key, member in services.items()}
+            for environment in environments.values():
+                environment.siblings = list(environments.values())
+            return dict(environments)
         except BaseException:
             await client.close()
             raise
@@ -173,7 +219,14 @@ class TidepoolEnvironment(SandboxEnvironment):
         try:
             with report_unavailable():
                 result = await self.sandbox.exec(
-                    cmd, input=input, cwd=cwd, env=env, user=user, timeout=timeout, max_output=limit
+                    cmd,
+                    input=input,
+                    cwd=cwd,
+                    env=env,
+                    user=user,
+                    timeout=timeout,
+                    max_output=limit,
+                    service=self.service,
                 )
         except InvalidError as error:
             return ExecResult(False, 126, "", str(error))
@@ -188,10 +241,10 @@ class TidepoolEnvironment(SandboxEnvironment):
         self, file: str, contents: str | bytes, *, user: str | None = None
     ) -> None:
         with report_unavailable():
-            await self.sandbox.files.as_user(user).write(file, contents)
+            await self.sandbox.files.in_service(self.service).as_user(user).write(file, contents)
 
     async def read_file(self, file: str, text: bool = True, *, user: str | None = None) -> Any:
-        files = self.sandbox.files.as_user(user)
+        files = self.sandbox.files.in_service(self.service).as_user(user)
         try:
             with report_unavailable():
                 content = await files.read(file, max_bytes=Limits.MAX_READ_FILE_SIZE)
@@ -215,7 +268,8 @@ async def checkpoint_sandbox(state: TaskState) -> None:
     environment = sandbox().as_type(TidepoolEnvironment)
     checkpoint = await environment.sandbox.checkpoint()
     state.store.set(STORE_KEY, {"sandbox": environment.sandbox.id, "checkpoint": checkpoint})
-    environment.is_resumable = True
+    for sibling in environment.siblings:
+        sibling.is_resumable = True
 
 
 async def resume_sandbox(state: TaskState, attempt: str) -> ResumeReport:
@@ -228,7 +282,8 @@ async def resume_sandbox(state: TaskState, attempt: str) -> ResumeReport:
     resumed = await environment.client.get(saved["sandbox"])
     await adopt_sandbox(resumed)
     await resumed.rollback(saved["checkpoint"])
-    unused, environment.sandbox = environment.sandbox, resumed
-    environment.is_resumable = True
+    unused = environment.sandbox
+    for sibling in environment.siblings:
+        sibling.sandbox, sibling.is_resumable = resumed, True
     await unused.remove()
     return ResumeReport(transparent=True, data=saved)

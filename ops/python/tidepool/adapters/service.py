@@ -9,7 +9,7 @@ from weakref import WeakValueDictionary
 
 from .. import AsyncClient, AsyncSandbox, ImageInfo, Project
 from . import TTL_S
-from .compose import Healthcheck, Service, convert_healthcheck
+from .compose import IGNORED, Healthcheck, Service, convert_healthcheck
 
 # Their only purpose is to keep a container alive, which a sandbox does not need.
 IDLE_COMMANDS = [["tail", "-f", "/dev/null"], ["sleep", "infinity"]]
@@ -43,8 +43,9 @@ class ServiceImages:
 
 
 async def fetch_image(client: AsyncClient, service: Service) -> ImageInfo:
-    if service.ignored:
-        logger.warning("Tidepool ignores %s of %s", ", ".join(service.ignored), service.name)
+    # The client has warned of the other ignored keys.
+    if ignored := [key for key in service.ignored if key in IGNORED.values()]:
+        logger.warning("Tidepool ignores %s of %s", ", ".join(ignored), service.name)
     if service.build is None:
         return await client.pull_image(service.image or "", **service.pull)
     # An image without a name is known by its content, so other evaluations cannot replace it.

@@ -1,0 +1,91 @@
+"""Compose projects with several services, through the client and the command line."""
+
+import json
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+from cluster import IMAGE, SOCKETS
+
+from tidepool import Client, InvalidError
+
+PROJECT = f"""
+services:
+  app:
+    image: own
+    command: cp /state/ready /seen
+    depends_on: {{db: {{condition: service_healthy}}}}
+    volumes: ['state:/state:ro', ./data:/data]
+    secrets: [token, key]
+  db:
+    image: own
+    build: {{context: db, network: none}}
+    volumes: [state:/state, ./data/new:/out]
+  extra: {{image: {IMAGE}, profiles: [more], environment: [WHO]}}
+volumes: {{state: }}
+secrets: {{token: {{environment: WHO}}, key: {{file: data/old}}}}
+"""
+DOCKERFILE = f"""FROM {IMAGE}
+HEALTHCHECK --interval=1m CMD test -s /state/ready
+CMD sleep 0.3; echo written >/out/file; echo yes >/state/ready; exec sleep 999
+"""
+CHECK = "until test -s /seen; do sleep 0.1; done; cat /seen /data/new/file /data/old /run/secrets/*"
+
+
+def write_project(directory: Path) -> None:
+    files = {"compose.yaml": PROJECT, "db/Dockerfile": DOCKERFILE, "data/old": "old\n"}
+    for name, text in (files | {"who.env": "WHO='$ann'"}).items():
+        (directory / name).parent.mkdir(exist_ok=True)
+        (directory / name).write_text(text)
+
+
+def test_client_builds_copies_and_waits_for_the_check_of_an_image(
+    client: Client, tmp_path: Path
+) -> None:
+    write_project(tmp_path)
+    project = client.read_compose(tmp_path, variables={"WHO": "bob"})
+    assert (project.services, project.wants_network) == (["app", "db"], True)
+    with client.create(project) as sandbox:
+        assert sandbox.exec(CHECK, timeout=60).text == "yes\nwritten\nold\nold\nbob"
+        assert sandbox.exec("test -e /run/secrets/token", service="db").code == 1
+    assert not (tmp_path / "data/new").exists()
+
+
+def test_command_line_takes_profiles_and_env_files(client: Client, tmp_path: Path) -> None:
+    write_project(tmp_path)
+    command = ["tidepool", "--socket", SOCKETS[0]]
+    command += "sandbox create project --compose . --profile more --env-file who.env --json".split()
+    env = {"PATH": os.environ["PATH"]}
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, check=False)
+    assert done.returncode == 0, done.stderr
+    with client.get(json.loads(done.stdout)["id"]) as sandbox:
+        assert sandbox.exec(CHECK, timeout=60).text == "yes\nwritten\nold\nold\n$ann"
+        assert sandbox.exec("printenv WHO", service="extra").text == "$ann\n"
+
+
+def test_host_reads_none_of_its_own_files_and_variables(client: Client, tmp_path: Path) -> None:
+    # The hosts run on this machine, so they could open the real file.
+    path, env = tmp_path / "compose.yaml", tmp_path / "vars"
+    path.write_text("services: {a: {image: b, env_file: vars, environment: [PATH]}}")
+    env.write_text("FROM=disk")
+    project = client.read_compose(path, variables={}, texts={env: "FROM=client"})
+    assert project.group["services"][0]["env"] == ["FROM=client"]
+
+
+@pytest.mark.parametrize(
+    ("source", "words"),
+    [("pipe", "a pipe or a device"), ("gone", "does not exist"), ("large", "at most 64 MiB")],
+)
+def test_bind_that_cannot_be_copied_is_named(
+    client: Client, tmp_path: Path, source: str, words: str
+) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    with (tmp_path / "large").open("wb") as file:
+        file.truncate(65 << 20)
+    mount = f"{{type: bind, source: {source}, target: /x}}"
+    (tmp_path / "compose.yaml").write_text(
+        f"services: {{a: {{image: {IMAGE}, volumes: [{mount}]}}}}"
+    )
+    with pytest.raises(InvalidError, match=f"{source}.*{words}"):
+        client.create(client.read_compose(tmp_path))

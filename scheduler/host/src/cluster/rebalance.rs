@@ -33,6 +33,10 @@ pub(crate) async fn rebalance_hosts(host: &Host, request: &RebalanceHosts) -> Re
     hosts.sort_by_key(|other| Reverse(find_load(other).map(|load| load.used_bytes)));
     let mut plan = MovePlan::default();
     for other in &hosts {
+        // Its load is in flux, and it was among the emptiest a moment ago.
+        if plan.moves.iter().any(|planned| planned.to == other.name) {
+            continue;
+        }
         let part = match other.addr.parse() {
             _ if other.id == host.encode_id() => give_away_surplus(host, request).await,
             Ok(addr) => peers.ask(addr, calls::rebalance_hosts(request)).await,

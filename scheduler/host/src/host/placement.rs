@@ -59,7 +59,7 @@ impl Host {
         let free_bytes = self.disks.space.read_free_bytes().unwrap_or(0);
         HostLoad {
             free_disk_bytes: free_bytes.saturating_sub(self.limits.kept_disk_bytes),
-            sandboxes: load.sandboxes + membership.count_assignments() as u32,
+            sandboxes: load.sandboxes + membership.count_settled() as u32,
             waiting: self.count_waiting() as u32,
             images: Some(self.images.local.take_next_range()),
             cpu_maker: CPU_MAKER.clone(),

@@ -226,8 +226,11 @@ impl Membership {
         }
     }
 
-    pub(crate) fn count_assignments(&self) -> usize {
-        self.assignments.lock().by_sandbox.len()
+    /// Counts the assigned sandboxes that are not moving. The store's bookings count the others.
+    pub(crate) fn count_settled(&self) -> usize {
+        let list = self.assignments.lock();
+        let settled = list.by_sandbox.values().filter(|a| a.leaving.is_empty());
+        settled.count()
     }
 
     /// Returns whether the copy of a sandbox that lies here is the one that may run.

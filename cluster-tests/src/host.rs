@@ -424,12 +424,13 @@ impl TestHost {
         let processes = std::fs::read_dir("/proc").expect("/proc").flatten();
         let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         // The cgroup of a sandbox is named after it, and lies in that of its host.
-        let cgroup = format!("/{}/{id}-", self.cgroup_name());
+        // The cgroups of a group's services have a dot after the id.
+        let names = ['-', '.'].map(|next| format!("/{}/{id}{next}", self.cgroup_name()));
         let is_inside = |pid: &u32| {
             let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup"));
             // A zombie has no `exe` link.
             let is_alive = std::fs::read_link(format!("/proc/{pid}/exe")).is_ok();
-            is_alive && cgroups.is_ok_and(|c| c.contains(&cgroup))
+            is_alive && cgroups.is_ok_and(|c| names.iter().any(|name| c.contains(name)))
         };
         pids.filter(is_inside).collect()
     }

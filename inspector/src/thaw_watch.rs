@@ -11,7 +11,7 @@ use crate::ebpf::records::TaskRecord;
 use crate::ebpf::syscall_counts::WatchId;
 use crate::effects::SandboxSlot;
 use crate::error::InspectorError;
-use crate::processes::thaw::{ThawBecause, ThawOutcome, ThawRan, judge_thaw};
+use crate::processes::thaw::{ThawBecause, ThawOutcome, ThawRan, has_stood_still, judge_thaw};
 use crate::registry::{Registry, lock};
 
 /// The feature that the `walk` probe set lacks.
@@ -27,7 +27,7 @@ pub struct ThawWatch {
     registry: Arc<Mutex<Registry>>,
     slot: SandboxSlot,
     id: WatchId,
-    /// The threads while frozen.
+    /// The threads at the start of the watch.
     frozen: Vec<TaskRecord>,
     /// How often the kernel had skipped a watch's hook at the start. A later skip may hide a call.
     skipped_hooks: u64,
@@ -101,6 +101,22 @@ impl ThawWatch {
             }
             answer => answer,
         })
+    }
+
+    /// For a watch that began before a freeze: returns whether no thread has run since. Call it
+    /// while the sandbox is frozen. The freeze itself moves the scheduler's counters.
+    ///
+    /// # Errors
+    /// As for [`Self::poll`].
+    pub fn has_stood_still(&self, ignore_tgid: u32) -> Result<bool, InspectorError> {
+        let registry = &mut *lock(&self.registry);
+        registry.check_registered(self.slot)?;
+        let probes = registry.require_probes(WATCH_A_THAW)?;
+        let now = probes.read_tasks(self.slot.0)?;
+        let calls = probes.read_syscalls(self.slot.0, self.id)?;
+        let skipped_none = probes.count_skipped_watch_hooks().ok() == Some(self.skipped_hooks);
+        let calls = calls.filter(|_| skipped_none);
+        Ok(calls.is_some_and(|calls| has_stood_still(&self.frozen, &calls, &now, ignore_tgid)))
     }
 }
 

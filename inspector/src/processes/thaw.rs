@@ -186,6 +186,44 @@ pub(crate) fn judge_thaw(
     }
 }
 
+/// Returns whether a freeze has found every thread still in the wait in which `before` shows it.
+/// `calls` are counted from before that reading.
+pub(crate) fn has_stood_still(
+    before: &[TaskRecord],
+    calls: &HashMap<u32, TaskSyscalls>,
+    frozen: &[TaskRecord],
+    ignore_tgid: u32,
+) -> bool {
+    let is_other = |task: &&TaskRecord| task.tgid != ignore_tgid;
+    let mut earlier: HashMap<(u32, u64), &TaskRecord> = (before.iter().filter(is_other))
+        .map(|task| ((task.tid, task.start_boottime), task))
+        .collect();
+    let has_acted = |c: &TaskSyscalls| c.tgid != ignore_tgid && (c.count > 0 || c.signals > 0);
+    let are_waiting = frozen.iter().filter(is_other).all(|task| {
+        let found = earlier.remove(&(task.tid, task.start_boottime));
+        found.is_some_and(|before| is_still_waiting(before, task))
+    });
+    are_waiting && earlier.is_empty() && !calls.values().any(has_acted)
+}
+
+/// A thread that has entered no call, and whose call has no result, has not left the kernel.
+fn is_still_waiting(before: &TaskRecord, frozen: &TaskRecord) -> bool {
+    if before.exit_state != 0 || frozen.exit_state != 0 || frozen.running != 0 {
+        return before.exit_state != 0;
+    }
+    let (Some(old), Some(regs)) = (before.regs, frozen.regs) else {
+        return false;
+    };
+    let has_no_result = matches!(
+        regs.ax,
+        ENOSYS | EINTR | ERESTARTSYS | ERESTARTNOINTR | ERESTARTNOHAND | ERESTART_RESTARTBLOCK
+    );
+    is_asleep(before)
+        && has_no_result
+        && (old.orig_ax, old.ip, old.sp) == (regs.orig_ax, regs.ip, regs.sp)
+        && only_waits(regs.orig_ax, regs.si, regs.dx, regs.r10)
+}
+
 /// Decides about one thread from its frozen state, its system calls and its current state.
 fn judge_thread(frozen: &TaskRecord, calls: &TaskSyscalls, now: &TaskRecord) -> ThreadActivity {
     if frozen.exit_state != 0 {

@@ -2,11 +2,22 @@
 //! Callers pass it to `Sandbox::end_turn`.
 
 use tidepool_proto::GcRound;
+use tidepool_proto::turn::ExitStatus;
+use tidepool_runtime::ExitStatus as JobStatus;
 use tidepool_scheduler_core::engine::Urgency;
 
 use crate::clock::now_ms;
 use crate::engine::Priority;
 use crate::store::output::CommandOutput;
+
+/// Converts init's status of a job.
+pub(crate) fn exit_status(status: JobStatus, timed_out: bool) -> ExitStatus {
+    match status {
+        _ if timed_out => ExitStatus::TimedOut,
+        JobStatus::Code(code) => ExitStatus::Code(code as u8),
+        JobStatus::Signal(signal) => ExitStatus::Signal(signal as u8),
+    }
+}
 
 /// A command whose turn ends, or a checkpoint that was asked for.
 pub(crate) struct FinishedCommand {

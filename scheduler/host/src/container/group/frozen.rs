@@ -9,9 +9,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use tidepool_inspector::FileEffects;
 use tidepool_inspector::observation::Observation;
 use tidepool_inspector::summary::merge_file_effects;
+use tidepool_inspector::{FileEffects, ThawWatch};
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::{ChangeKind, PathChange};
 use tidepool_runtime::SandboxName;
@@ -27,7 +27,9 @@ use crate::container::files::{CaptureContext, CapturedFiles};
 use crate::container::frozen::{ProcessDump, Settling, add_earlier, describe_outside_writer};
 use crate::container::host::ContainerHost;
 use crate::container::memory::dumps::DumpDir;
-use crate::container::observe::{observe_turn, summarize_effects, take_file_effects};
+use crate::container::observe::{
+    is_quiet_since, observe_turn, summarize_effects, take_file_effects,
+};
 use crate::engine::Stage;
 use crate::error::{Context, HostError, Obstacle, Result};
 use crate::state::state_dir::StagingDir;
@@ -159,12 +161,14 @@ impl GroupTurn<'_> {
         };
         let slot = self.members[0].enter_stage(stage).await;
         let (mut capture, dump) = if turn.is_paused() {
-            self.capture_while_frozen(before, work, dirs).await?
+            self.capture_while_frozen(before, &[], work, dirs).await?
         } else {
             let freezer = turn.lock_freezer().await?;
+            let resting = self.watch_resting(before, &work).await?;
             let since = Instant::now();
             runtime.pause(self.claim).await?;
-            let captured = self.capture_while_frozen(before, work, dirs).await;
+            let still = self.list_still(resting);
+            let captured = self.capture_while_frozen(before, &still, work, dirs).await;
             let watches = Vec::from_iter(self.members.iter().map(CaptureContext::watch_thaw));
             let resumed = runtime.resume(self.claim).await.map_err(HostError::from);
             drop(freezer);
@@ -183,6 +187,33 @@ impl GroupTurn<'_> {
             (capture.images, capture.is_dumped) = (Some(self.upload_images(dump).await?), true);
         }
         Ok(capture)
+    }
+
+    /// Watches the members that still rest, since the freeze will look like a run of theirs.
+    async fn watch_resting(
+        &self,
+        before: &[Observation],
+        work: &Work,
+    ) -> Result<Vec<(usize, ThawWatch)>> {
+        let mut watches = Vec::new();
+        for (position, member) in self.members.iter().enumerate() {
+            if !work.due.contains_key(&position)
+                && let Some(watch) = member.watch_thaw()
+                && is_quiet_since(self.host, member.running, &before[position]).await?
+            {
+                watches.push((position, watch));
+            }
+        }
+        Ok(watches)
+    }
+
+    /// Lists the watched members that have not run before the freeze.
+    fn list_still(&self, mut watches: Vec<(usize, ThawWatch)>) -> Vec<usize> {
+        watches.retain(|(position, watch)| {
+            let init_pid = self.members[*position].running.init_pid;
+            watch.has_stood_still(init_pid).unwrap_or(false)
+        });
+        watches.iter().map(|(position, _)| *position).collect()
     }
 
     /// Adds a directory for each due member that has none.
@@ -218,12 +249,17 @@ impl GroupTurn<'_> {
     async fn capture_while_frozen(
         &self,
         before: &[Observation],
+        still: &[usize],
         mut work: Work,
         mut dirs: DumpDirs,
     ) -> Result<(GroupCapture, Option<GroupDump>)> {
         let mut seen = self.observe_members().await?;
         for (observation, before) in seen.iter_mut().zip(before) {
             add_earlier(observation, before);
+        }
+        for &position in still {
+            (seen[position].processes).clone_from(&before[position].processes);
+            (seen[position].happened).clone_from(&before[position].happened);
         }
         work.due.extend(self.plan_work(&seen).due);
         let mut files = self.capture_files(&seen[0].files).await?;

@@ -25,8 +25,7 @@ use tidepool_proto::api::*;
 use tidepool_proto::turn::{ExitStatus, RequestDigest};
 use tidepool_proto::{ErrorReason, TurnNo};
 use tidepool_runtime::{
-    ErrorKind as InitErrorKind, ExitStatus as JobStatus, InitClient, Job, JobControl, JobEvent,
-    SandboxError, SignalScope,
+    ErrorKind as InitErrorKind, InitClient, Job, JobControl, JobEvent, SandboxError, SignalScope,
 };
 use tokio::sync::{MutexGuard, mpsc, watch};
 
@@ -47,6 +46,7 @@ use crate::sandbox::sleep::Use;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::store::output::{CommandOutput, OutputSpool, output_event, send_journaled};
 use crate::store::records::StoredTurn;
+use crate::turn::command::exit_status;
 use crate::turn::interval::begin_checkpoints;
 
 /// How long a command waits for its host to get a lease again.
@@ -552,14 +552,6 @@ enum StartedJob {
     Runs(Job),
     /// There is no program to run: the exit code of a shell, and why.
     Failed(u8, String),
-}
-
-pub(super) fn exit_status(status: JobStatus, timed_out: bool) -> ExitStatus {
-    match status {
-        _ if timed_out => ExitStatus::TimedOut,
-        JobStatus::Code(code) => ExitStatus::Code(code as u8),
-        JobStatus::Signal(signal) => ExitStatus::Signal(signal as u8),
-    }
 }
 
 /// Ends a command whose client is gone, as a terminal that hangs up does. Otherwise the command

@@ -9,7 +9,6 @@ use tidepool_proto::api::ExecRequest;
 use tidepool_proto::turn::{ExecResult, RequestDigest, TurnRecord};
 use tidepool_runtime::{InitClient, JobEvent, JobRequest, SandboxError};
 
-use super::exit_status;
 use super::request::{job_request, spawn_job};
 use crate::error::{HostError, Result};
 use crate::host::Host;
@@ -18,6 +17,7 @@ use crate::metrics::METRICS;
 use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::store::output::{CommandOutput, OutputSpool};
+use crate::turn::command::exit_status;
 
 /// A command that takes longer is killed, which counts as another result.
 const MAX_TIME: Duration = Duration::from_secs(180);

@@ -12,7 +12,7 @@ use tidepool_runtime::{
 use tidepool_scheduler_core::groups::health::choose_timeout;
 
 use crate::key::{FILE_JOB_PREFIX, SERVICE_JOB, generate_key};
-use crate::operations::exec::exit_status;
+use crate::turn::command::exit_status;
 
 /// The most bytes that are shown of each output stream.
 const MAX_OUTPUT: usize = 4096;

@@ -15,11 +15,11 @@ use super::program::{Program, ProgramState};
 use crate::backend::instance::Member;
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
-use crate::operations::exec::exit_status;
 use crate::operations::image_settings::make_workdir;
 use crate::progress::Reporter;
 use crate::sandbox::hooks::Hook;
 use crate::sandbox::{RunningSandbox, Sandbox};
+use crate::turn::command::exit_status;
 
 const DEFAULT_TIMEOUT_S: u32 = 600;
 /// An error shows so many lines of a program's output.

@@ -32,7 +32,7 @@ fn last_release_collects_no_volume_and_leaves_its_writer_alone() {
     let location = old.state().with_file_name("backups");
     let location = format!("--location {}", location.display());
     let backup = run_line(old, &format!("backup create {location}"));
-    assert_eq!(backup["missing"], json!([]), "{backup}");
+    assert_eq!(backup["backup"]["missing"], json!([]), "{backup}");
     run_line(new, "volume rm data");
     let collected = run_line(old, "gc run --grace 0s");
     assert!(collected["garbage_bytes"].as_u64() > Some(1 << 20));

@@ -38,7 +38,7 @@ fn collection_keeps_the_chunks_of_volumes_and_a_backup_brings_them_back() {
     let location = host.state().with_file_name("backups");
     let location = format!("--location {}", location.display());
     let backup = run(&host, &format!("backup create {location}"));
-    assert_eq!(backup["missing"], json!([]), "{backup}");
+    assert_eq!(backup["backup"]["missing"], json!([]), "{backup}");
     run(&host, "sandbox rm --forget held");
     for (name, _) in &filled {
         run(&host, &format!("volume rm {name}"));

@@ -58,7 +58,7 @@ fn raised_limits_apply_at_once_and_last_and_processes_stay() {
 
     assert_refused(&host, "--memory 32M", "can only be raised");
     assert_refused(&host, "--memory 1000T", "no host has");
-    assert_refused(&host, "--disk 1000T", "--disk");
+    assert_refused(&host, "--disk 8T", "its host has only");
 
     // A command that is under way goes on, and its client gets its result.
     let wait =

@@ -8,10 +8,10 @@ use crate::{read_service, read_text, write_service};
 
 #[test]
 fn command_as_text_is_split_without_a_shell() {
-    let service = read_service(r#"command: 'sh -c "a  b" '''' e\ f $$(x y)', entrypoint: ''"#);
+    let service = read_service(r#"command: 'sh -c "a  b" '''' e\ f $$(x\ y)', entrypoint: ''"#);
     assert_eq!(
         service.command.unwrap(),
-        ["sh", "-c", "a  b", "", "e f", "$(x y)"]
+        ["sh", "-c", "a  b", "", "e f", r"$(x\ y)"]
     );
     assert_eq!(service.entrypoint, Some(Vec::new()));
     let project = read_text(&write_service("command: a b && c")).unwrap();

@@ -9,6 +9,8 @@ fn variables_take_defaults_and_alternatives() {
         ("${E:-${A}x}|${E-y}|${N-y}", "ax||y"),
         ("${N:+z}|${E:+z}|${E+z}|${A+w}", "||z|w"),
         ("${N:-{a}}x ${A:-{a}}x ${N:-{}c", "{a}x ax {c"),
+        ("${A:-{}}b", "ab"),
+        ("${A:+{}}z}", "{}}z"),
         ("${A:-${N:?never read}} $COMPOSE_PROJECT_NAME", "a p"),
     ];
     for (text, wanted) in cases {

@@ -26,6 +26,10 @@ pub(crate) fn split_command(text: &str) -> Result<Words> {
                 None
             }
             (Some('\''), _) => Some(next),
+            (Some('`' | ')'), '\\') => {
+                word.get_or_insert_default().push(next);
+                characters.next()
+            }
             (_, '\\') => match characters.next() {
                 Some('n') => Some('\n'),
                 Some('t') => Some('\t'),
@@ -52,7 +56,7 @@ pub(crate) fn split_command(text: &str) -> Result<Words> {
             (None, '(' | ')') => return faulty(),
             (None, ';' | '&' | '|' | '<' | '>') => {
                 // In `2>file`, the number belongs to the operator.
-                word.take_if(|w| next == '>' && w.starts_with(|c: char| c.is_ascii_digit()));
+                word.take_if(|w| next == '>' && w.bytes().all(|b| b.is_ascii_digit()));
                 cut_at = Some(next);
                 break;
             }

@@ -116,7 +116,13 @@ fn split_word(text: &str) -> Option<(&str, &str)> {
     let mut bytes = text.bytes().enumerate().take_while(|(_, b)| *b != b'\n');
     while open > 0 {
         match bytes.next() {
-            Some((_, b'{')) => open += 1,
+            Some((_, b'{')) => {
+                open += 1;
+                // Docker Compose does not count the character after an opening brace.
+                if let Some((at, b'}')) = bytes.next() {
+                    end = Some(at);
+                }
+            }
             Some((at, b'}')) => (open, end) = (open - 1, Some(at)),
             Some(_) => {}
             None => break,

@@ -176,7 +176,7 @@ pub(super) fn merge_fork(world: &mut World, parent: &mut Sandbox) -> Checked {
 fn check_patch(world: &World, fork: &Sandbox, slot: u64) -> Checked {
     let query = PatchQuery {
         from: "@1".into(),
-        dir: Some(format!("/w/d{slot}")),
+        dir: Some(format!("/w/d{}", slot / 2)),
         ..Default::default()
     };
     let patch = world.client.ask(|| calls::make_patch(&fork.name, &query))?;

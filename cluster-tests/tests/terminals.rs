@@ -132,6 +132,10 @@ fn check_background_command(host: &TestHost) {
     host.cli(["run", "-d", "--name=db", "small", "sleep", "999"])
         .json();
     assert_eq!(host.cli(["exec", "-d", "db", "no-such-program"]).code, 127);
+    assert_eq!(
+        host.cli(["exec", "-d", "db", "true"]).json()["started"],
+        true
+    );
     host.cli(["stop", "db"]).json();
     assert_eq!(host.cli(["ps"]).json(), serde_json::json!([]));
     host.cli(["start", "db"]).json();

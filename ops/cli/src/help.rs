@@ -192,6 +192,7 @@ stdout_base64 and stderr_base64. Further fields appear only if they are true:
   truncated                            the recorded output is incomplete
   output_changed                       the command ran again after a failover and printed other
                                        output than before; the document has the new output
+With -d, the line has only the command's key, and whether the command has started.
 
 Examples:
   tidepool exec web -- ls -la /root

@@ -105,7 +105,7 @@ pub(crate) async fn run(mut args: RunArgs, client: &Client, ui: Ui) -> Result<u8
     if removes {
         return remove_after(ended, &info, client).await;
     }
-    if is_detached && matches!(ended, Ok(0)) {
+    if is_detached && ended.is_ok() {
         ui.print_result(&info, || name)?;
     } else if ended.is_ok() {
         ui.note(&format!(
@@ -220,11 +220,14 @@ async fn run_command(
         options.command = image.build_command(&options.command);
         if options.command.is_empty() {
             let text = format!("the image {} has no entrypoint and no command", image.name);
-            return Err(Failure::usage(text).hint("name a command after the image"));
+            let hint = format!("name one after the image, or use `tidepool exec {name}`");
+            return Err(Failure::usage(text).hint(hint));
         }
     }
     let sandbox = SandboxArg { name };
-    exec::run(client, ui, ExecArgs { sandbox, options }).await
+    // With -d, the only document is that of the sandbox.
+    let json = ui.json && !options.detach;
+    exec::run(client, Ui { json, ..ui }, ExecArgs { sandbox, options }).await
 }
 
 /// Deletes the sandbox of `--rm`, unless a retry may still get the result of its command.

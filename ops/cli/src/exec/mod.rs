@@ -168,7 +168,9 @@ struct Document<'a> {
 pub(crate) async fn run(client: &Client, ui: Ui, args: ExecArgs) -> Result<u8, Failure> {
     let exec = Exec::new(client, ui, args)?;
     if exec.request.background {
-        return detach::start_in_background(&exec).await;
+        let code = detach::start_in_background(&exec).await?;
+        let document = serde_json::json!({"key": exec.request.key, "started": code == 0});
+        return ui.print_result(&document, String::new).map(|()| code);
     }
     let (sink, writer) = if ui.json {
         OutputSink::collect()

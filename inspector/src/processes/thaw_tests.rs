@@ -411,3 +411,24 @@ fn thread_stopped_again_after_the_dump_has_not_run() {
         assert_eq!(decide(&r), Decision::Ran(vec![because]), "{r:?}");
     }
 }
+
+#[test]
+fn thread_has_stood_still_only_in_the_same_unfinished_wait() {
+    let before = [task(ACCEPT4, ENOSYS, PLACE)];
+    let judge = |frozen: &[TaskRecord], count: u32, signals: u32| {
+        let did = TaskSyscalls {
+            tgid: 6,
+            count,
+            signals,
+            first: SyscallEntry::default(),
+        };
+        has_stood_still(&before, &HashMap::from([(7, did)]), frozen, INIT)
+    };
+    let waiting = [task(ACCEPT4, ERESTARTSYS, PLACE)];
+    assert!(judge(&waiting, 0, 0) && judge(&before, 0, 0));
+    assert!(!judge(&waiting, 1, 0) && !judge(&waiting, 0, 1) && !judge(&[], 0, 0));
+    assert!(!judge(&[task(ACCEPT4, 5, PLACE)], 0, 0));
+    assert!(!judge(&[task(-1, ERESTARTSYS, PLACE)], 0, 0));
+    let writer = [task(1, ENOSYS, PLACE)];
+    assert!(!has_stood_still(&writer, &HashMap::new(), &writer, INIT));
+}

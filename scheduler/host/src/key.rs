@@ -10,6 +10,10 @@ pub(crate) const FILE_JOB_PREFIX: &str = "(file-job)";
 /// The id of the job that runs the program of a service. No command can have it.
 pub(crate) const SERVICE_JOB: &str = "(file-job).service";
 
+pub(crate) fn is_file_job(id: &str) -> bool {
+    id.starts_with(FILE_JOB_PREFIX)
+}
+
 /// Refuses a text that cannot be an idempotency key.
 pub(crate) fn check_key(key: &str) -> Result<()> {
     if key.starts_with(FILE_JOB_PREFIX) {

@@ -74,15 +74,19 @@ async fn list_running_jobs(sandbox: &Sandbox) -> Result<Vec<(Member, JobInfo)>> 
 /// Describes jobs of one container that no request follows, after a restore or a daemon's restart.
 async fn describe_detached(sandbox: &Sandbox, jobs: &[(Member, JobInfo)]) -> Result<Vec<ExecInfo>> {
     let processes = jobs[0].0.instance.list_processes().await?;
-    let describe = |(_, job): &(Member, JobInfo)| {
+    let describe = |(member, job): &(Member, JobInfo)| {
         let process = processes.iter().find(|p| p.pid == job.pid)?;
+        let line = match &process.argv[..] {
+            // A microVM reports the whole line as one word.
+            [line] => shorten(line, MAX_COMMAND),
+            argv => describe_command(argv),
+        };
         Some(ExecInfo {
             sandbox: sandbox.record.name.clone(),
             key: job.job.clone(),
-            command: match &process.argv[..] {
-                // A microVM reports the whole line as one word.
-                [line] => shorten(line, MAX_COMMAND),
-                argv => describe_command(argv),
+            command: match &member.service {
+                Some(service) => format!("[{service}] {line}"),
+                None => line,
             },
             started_ms: now_ms().saturating_sub(process.age.as_millis() as u64),
             state: ExecState::Detached,

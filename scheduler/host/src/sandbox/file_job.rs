@@ -184,10 +184,6 @@ pub(crate) fn check_exit(status: ExitStatus, stderr: &[u8]) -> FileResult<()> {
     })
 }
 
-pub(crate) fn is_file_job(id: &str) -> bool {
-    id.starts_with(FILE_JOB_PREFIX)
-}
-
 /// Ends a job if it runs, and lets init forget it.
 pub(crate) async fn discard_job(init: InitClient, id: String) {
     // Init forgets only ended jobs, so success means that there is nothing to kill.

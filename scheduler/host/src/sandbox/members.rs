@@ -10,7 +10,7 @@ use tidepool_scheduler_core::groups::{find_default, find_service};
 
 use crate::backend::instance::{Instance, Member};
 use crate::error::{HostError, Result};
-use crate::sandbox::file_job::is_file_job;
+use crate::key::is_file_job;
 use crate::sandbox::record::SandboxRecord;
 use crate::sandbox::{RunningSandbox, Sandbox};
 

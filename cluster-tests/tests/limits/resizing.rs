@@ -74,7 +74,10 @@ fn raised_limits_apply_at_once_and_last_and_processes_stay() {
     assert_eq!(stdout_of(&waited), "before\nok\n");
     assert_has_grown(&host, "a");
 
-    run_line(&host, &format!("rollback a {}", early.as_str().unwrap()));
+    run_line(
+        &host,
+        &format!("rollback a --to {}", early.as_str().unwrap()),
+    );
     run_line(&host, "sandbox sleep a");
     assert_has_grown(&host, "a");
     run_line(&host, "fork a b");

@@ -36,11 +36,7 @@ pub fn run_client(command: &mut Command) -> ExitStatus {
             .map(Into::into)
             .into()
     };
-    let mut cluster = FaultyCluster {
-        fleet: Fleet::start_empty(HOSTS, None, options, |_| {}),
-        dead: None,
-    };
-    let fleet = &cluster.fleet;
+    let fleet = Fleet::start_empty(HOSTS, None, options, |_| {});
     // The suites of others expect a whole Debian.
     let root = crate::build_rootfs("small").display().to_string();
     fleet
@@ -48,6 +44,17 @@ pub fn run_client(command: &mut Command) -> ExitStatus {
         .cli(["image", "import", "small", &root])
         .json();
     fleet.wait_for_replicas(HOSTS as u64);
+    run_against(fleet, command)
+}
+
+/// Like [`run_client`], with a cluster that starts sooner: it has the lean root and no E2B API.
+pub fn run_lean_client(command: &mut Command) -> ExitStatus {
+    run_against(Fleet::new(HOSTS), command)
+}
+
+fn run_against(fleet: Fleet, command: &mut Command) -> ExitStatus {
+    let mut cluster = FaultyCluster { fleet, dead: None };
+    let fleet = &cluster.fleet;
     let dir = tempfile::tempdir().expect("a directory");
     let (faults, identity) = (dir.path().join("faults"), dir.path().join("identity"));
     issue_certificate(&fleet.host(0).state().join("store"), "user", &identity);

@@ -202,10 +202,10 @@ def test_every_channel_of_ssh(operator, found, join):
         assert ssh.stdout.read() == "in\n"
 
 
-def ask_mcp(url, token, method, params):
+def ask_mcp(http, token, method, params):
     headers = {"Authorization": f"Bearer {token}", "Accept": "application/json, text/event-stream"}
     request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
-    response = httpx.post(url, headers=headers, json=request, timeout=120)
+    response = http.post("/mcp", headers=headers, json=request)
     found = re.search(r"^data: ({.*)", response.text, re.MULTILINE)
     return json.loads(found[1])["result"] if found else response.status_code
 
@@ -220,15 +220,16 @@ def test_every_tool_of_mcp(operator, found, join, request):
     # No request may act with the server's own token.
     server = start_as(owner.token, "mcp", "--listen=127.0.0.1:0")
     request.addfinalizer(lambda: (server.kill(), server.communicate()))
-    url = server.stdout.readline().strip()
+    http = httpx.Client(base_url=server.stdout.readline().removesuffix("/mcp\n"), timeout=120)
+    request.addfinalizer(http.close)
     values = {"name": "x", "image": "root", "command": "true", "path": "/root/note", "content": ""}
     values |= {"old_text": "private", "new_text": "", "from": "@1", "checkpoint": "@1"}
-    before, tools = owner.cli("turn list private"), ask_mcp(url, owner.token, "tools/list", {})
+    before, tools = owner.cli("turn list private"), ask_mcp(http, owner.token, "tools/list", {})
 
     def call(token, tool, **chosen):
         needed = tool["inputSchema"].get("required", [])
         arguments = {key: (values | chosen)[key] for key in needed}
-        return ask_mcp(url, token, "tools/call", {"name": tool["name"], "arguments": arguments})
+        return ask_mcp(http, token, "tools/call", {"name": tool["name"], "arguments": arguments})
 
     for tool in tools["tools"]:
         name, own = tool["name"], {"sandbox": "private"}

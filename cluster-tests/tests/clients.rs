@@ -8,7 +8,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use serde_json::Value;
-use tidepool_cluster_tests::clients::{ChildGuard, issue_loopback_certificate, run_client};
+use tidepool_cluster_tests::clients::{
+    ChildGuard, issue_loopback_certificate, run_client, run_lean_client,
+};
 use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, TestHost, run_command, wait_until};
 
@@ -41,7 +43,9 @@ fn e2b_javascript_sdk_runs_unchanged_while_sandboxes_and_hosts_die() {
 
 #[test]
 fn openssh_rsync_and_mcp_clients_work_while_hosts_die() {
-    run_suite("cluster-tests/access/test", &[]);
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/access/test");
+    run_command(script, &["--prepare"]);
+    assert!(run_lean_client(&mut Command::new(script)).success());
 }
 
 #[test]

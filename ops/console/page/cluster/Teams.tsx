@@ -26,7 +26,7 @@ export function Teams({ own }: { own?: string }) {
   return (
     <Card title="Teams">
       <div class="scroll">
-        <table>
+        <table class="teams">
           <thead>
             <tr>
               <th>Name</th>

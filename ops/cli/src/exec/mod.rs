@@ -4,6 +4,7 @@
 //! signals, terminal size) and the user can repeat the request after a broken connection. One task
 //! follows the daemon's events and alone decides the result; the others only send further requests.
 
+mod args;
 mod detach;
 mod reattach;
 mod screen;
@@ -12,13 +13,11 @@ mod stdin;
 mod wait_notes;
 
 use std::io::IsTerminal;
-use std::path::PathBuf;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use clap::Args;
 use serde::Serialize;
 use tidepool_host_client::{ClientError, Events, Retry, calls, generate_key};
 use tidepool_proto::ErrorReason;
@@ -28,15 +27,15 @@ use tidepool_proto::turn::ExitStatus;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::args::{SandboxArg, parse_variable};
 use crate::client::Client;
 use crate::failure::{Cause, Failure};
 use crate::human;
-use crate::key::{parse_key, shell_quote};
+use crate::key::shell_quote;
 use crate::signals::{self, Caught, Signals};
 use crate::terminal::{self, RawMode};
 use crate::ui::Ui;
 use crate::variables::collect_variables;
+pub(crate) use args::{ExecArgs, ExecOptions};
 use screen::Screen;
 use sink::{CollectedOutput, OutputSink, WriterState};
 use stdin::Input;
@@ -48,81 +47,6 @@ const SIGPIPE: u8 = 13;
 const SECOND_INTERRUPT: Duration = Duration::from_secs(2);
 /// How long the client tries to send SIGPIPE to the command before it exits.
 const LAST_SIGNAL_TIMEOUT: Duration = Duration::from_secs(2);
-
-#[derive(Debug, Args)]
-pub(crate) struct ExecArgs {
-    #[command(flatten)]
-    pub(crate) sandbox: SandboxArg,
-    #[command(flatten)]
-    pub(crate) options: ExecOptions,
-}
-
-/// A command, and how it runs.
-#[derive(Debug, Args)]
-pub(crate) struct ExecOptions {
-    /// Pass stdin to the command [default: closed stdin]
-    #[arg(short = 'i', long, alias = "interactive")]
-    pub(crate) stdin: bool,
-    /// Run the command in a pseudo-terminal
-    #[arg(short = 't', long)]
-    pub(crate) tty: bool,
-    /// Start the command in the background, and return once a checkpoint holds it
-    #[arg(short, long)]
-    pub(crate) detach: bool,
-    /// Environment variable for the command; KEY alone takes the value from your environment;
-    /// repeatable
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_variable)]
-    pub(crate) env: Vec<String>,
-    /// File with a KEY=VALUE on each line, as for `docker run`; repeatable
-    #[arg(long, value_name = "PATH")]
-    pub(crate) env_file: Vec<PathBuf>,
-    /// Working directory of the command [default: the sandbox's working directory]
-    #[arg(short = 'w', long, value_name = "DIR")]
-    pub(crate) workdir: Option<String>,
-    /// User that runs the command, as uid, uid:gid or name [default: the sandbox's user]
-    #[arg(short, long)]
-    pub(crate) user: Option<String>,
-    /// Service of a group [default: the group's default service]
-    #[arg(long, value_name = "NAME")]
-    pub(crate) service: Option<String>,
-    /// Kill the command after this time, such as 2m, with exit code 124 [default: never]
-    #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
-    timeout: Option<Duration>,
-    /// Time between checkpoints while the command runs, or `never` [default: 30s, more for large
-    /// sandboxes]
-    #[arg(long, value_name = "TIME", value_parser = parse_interval)]
-    checkpoint_every: Option<Duration>,
-    /// Shell command that restarts the agent from its files after a restore. With this option, the
-    /// agent's checkpoints save only files and no processes
-    #[arg(long, value_name = "COMMAND")]
-    resume: Option<String>,
-    /// Idempotency key; the same command with the same key runs only once [default: random]
-    #[arg(long, value_parser = parse_key)]
-    pub(crate) key: Option<String>,
-    /// Command and its arguments
-    #[arg(value_name = "COMMAND", required = true, trailing_var_arg = true)]
-    pub(crate) command: Vec<String>,
-}
-
-fn parse_interval(text: &str) -> Result<Duration, String> {
-    if text == "never" {
-        // The daemon takes 0 as: no periodic checkpoints.
-        return Ok(Duration::ZERO);
-    }
-    parse_timeout(text)
-}
-
-fn parse_timeout(text: &str) -> Result<Duration, String> {
-    let time = humantime::parse_duration(text)
-        .map_err(|e| format!("{e}; write it like 500ms, 30s or 2m"))?;
-    if time.as_millis() == 0 {
-        return Err("the time must be at least 1ms".to_owned());
-    }
-    if time > Duration::from_secs(366 * 86_400) {
-        return Err("the time is over a year".to_owned());
-    }
-    Ok(time)
-}
 
 /// A change of the connection to the command.
 enum Link {
@@ -402,6 +326,8 @@ impl Exec {
                         replayed = r;
                         if let Some(started) = started.take() {
                             let _ = started.send(Link::Started { replayed });
+                            // The input is connected before any output invites the user to type.
+                            tokio::task::yield_now().await;
                         }
                         if let Some(screen) = sink.screen().filter(|_| replayed) {
                             screen.expect_replay(u64::MAX);
@@ -656,16 +582,5 @@ impl Exec {
                 shell_quote(key)
             ))
             .with_key(key)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn timeout_without_a_unit_or_of_zero_is_refused() {
-        assert!(parse_timeout("30s").is_ok());
-        assert!(parse_timeout("0s").is_err() && parse_timeout("30").is_err());
     }
 }

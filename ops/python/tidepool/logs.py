@@ -19,7 +19,7 @@ class LogOptions(TypedDict, total=False):
     key: str | None
     """Only the output of the command with this key, and of the processes that it has started."""
     service: str | None
-    """Only the output of this service of a group."""
+    """Only the output of the program of this service of a group."""
 
 
 @dataclass(frozen=True)

@@ -52,7 +52,7 @@ pub(crate) struct LogsArgs {
     /// Print only the output of the command with this key, and of the processes that it started
     #[arg(long)]
     key: Option<String>,
-    /// Print only the output of this service of a group
+    /// Print only the output of the program of this service of a group
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
 }

@@ -8,6 +8,7 @@ use tidepool_cluster_tests::release::Release;
 use super::{LAST, run_line};
 
 #[test]
+#[ignore = "starts two releases, and backs up an image: ops/test --long"]
 fn last_release_collects_no_volume_and_leaves_its_writer_alone() {
     let mut fleet = Fleet::of_release(1, &Release::find(LAST));
     fleet.add_host_without_store();

@@ -81,7 +81,7 @@ fn check_refusals(host: &TestHost) {
         "group": {"services": [{"name": "a", "image": "small"}]}});
     let create = calls::create_sandbox(&serde_json::from_value(group).unwrap());
     let refusal = host.api().expect_failure(create).to_string();
-    assert!(refusal.contains("a group cannot have"), "{refusal}");
+    assert!(refusal.contains("neither --volume"), "{refusal}");
 }
 
 #[test]

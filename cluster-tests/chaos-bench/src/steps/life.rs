@@ -7,7 +7,6 @@ use tidepool_proto::api::{RestoreInfo, RestoreRequest, SandboxState};
 use super::groups::describe_source;
 use super::secret::set_secret;
 use super::turns::{acknowledge_key, save_memory, take_turn};
-use super::volumes::{create_volume, remove_volume};
 use crate::plan::model::{Sandbox, State};
 use crate::plan::script::{Action, OWN_VOLUME, Version};
 use crate::rig::client::unless_gone;
@@ -191,4 +190,17 @@ pub(super) fn forget_sandbox(world: &World, name: &str) -> Checked {
     client
         .retry(|entrance| unless_gone(entrance.api.ask(calls::remove_sandbox(name, true))))
         .map(drop)
+}
+
+fn create_volume(world: &mut World) -> Checked<String> {
+    let name = world.make_name("volume-");
+    let line = format!("volume create {name} --key={name}");
+    world.client.run_cli(&line).map(|_| name)
+}
+
+fn remove_volume(world: &World, name: &str) -> Checked {
+    let call = || calls::remove_volume(name, false);
+    let client = &world.client;
+    let removed = client.retry(|entrance| unless_gone(entrance.api.ask(call())));
+    removed.map(drop)
 }

@@ -9,23 +9,9 @@ use super::store::collect_garbage;
 use super::turns::{save_memory, take_turn};
 use crate::plan::model::{Sandbox, State};
 use crate::plan::script::Action;
-use crate::rig::client::unless_gone;
 use crate::rig::image::IMAGE;
 use crate::violation::Checked;
 use crate::world::World;
-
-pub(super) fn create_volume(world: &mut World) -> Checked<String> {
-    let name = world.make_name("volume-");
-    let line = format!("volume create {name} --key={name}");
-    world.client.run_cli(&line).map(|_| name)
-}
-
-pub(super) fn remove_volume(world: &World, name: &str) -> Checked {
-    let call = || calls::remove_volume(name, false);
-    let client = &world.client;
-    let removed = client.retry(|entrance| unless_gone(entrance.api.ask(call())));
-    removed.map(drop)
-}
 
 pub(super) fn share_volume(world: &mut World, writer: &mut Sandbox) -> Checked {
     let volume = writer.volume.clone().expect("the step applies");

@@ -55,8 +55,6 @@ pub(super) fn check_request(request: &CreateSandbox) -> Result<()> {
     let is_written_twice = |name: &str| written.clone().filter(|m| m.name == name).count() > 1;
     let text = if request.volumes.len() + request.image_mounts.len() > MAX_MOUNTS {
         format!("a sandbox has at most {MAX_MOUNTS} volumes and mounted images")
-    } else if request.group.is_some() && request.has_volumes() {
-        "a group cannot have --volume or --mount-image; use the volumes of its services".into()
     } else if let Some(twice) = written.clone().find(|m| is_written_twice(m.name.as_str())) {
         format!(
             "the volume {:.100} can be written at only one path",

@@ -42,6 +42,18 @@ def test_command_that_writes_before_it_reads_gets_all_of_a_large_input(member, b
     assert (code, len(output), errors) == (0, 4 << 20, f"{12 << 20}\n")
 
 
+def test_channel_whose_reader_has_left_holds_up_no_other(member, box, start):
+    shared = f"-S control {box}.tidepool"
+    start(f"ssh -M -N {shared}")
+    wait_until("the connection is open", (member.directory / "control").exists)
+    flood = start(f"ssh -n {shared} yes")
+    assert flood.stdout.read(1 << 19) == b"y\n" * (1 << 18)
+    assert member.run(f"ssh {shared} echo beside") == "beside\n"
+    flood.stdout.close()
+    flood.wait()
+    wait_until("the command ends", lambda: member.ask(f"command list {box}") == [])
+
+
 def test_copied_tree_is_checkpointed_and_comes_back_equal(member, box, rsync):
     tree = member.directory / "tree"
     (tree / "a b/empty").mkdir(parents=True)

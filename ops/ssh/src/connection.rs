@@ -12,7 +12,8 @@ use tidepool_host_client::ClientError;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::channel::{Backlog, ClientChannel};
+use crate::channel::ClientChannel;
+use crate::flow::Flow;
 use crate::login::{Destination, Login};
 use crate::ports::{Listener, check_address, forward_inward};
 use crate::session::{SFTP, serve_session};
@@ -51,7 +52,7 @@ pub async fn serve(
     let connection = Connection {
         to,
         login: None,
-        backlog: Backlog::default(),
+        flow: Arc::default(),
         listeners: HashMap::new(),
     };
     let running = russh::server::run_stream(Arc::new(config), stream, connection).await?;
@@ -65,7 +66,7 @@ pub async fn serve(
 struct Connection {
     to: Destination,
     login: Option<Arc<Login>>,
-    backlog: Backlog,
+    flow: Arc<Flow>,
     /// The ports of `ssh -R`.
     listeners: HashMap<u32, AbortOnDropHandle<()>>,
 }
@@ -91,7 +92,7 @@ impl Handler for Connection {
         reply: ChannelOpenHandle,
         _: &mut Session,
     ) -> Result<(), SshError> {
-        let channel = ClientChannel::new(channel, self.backlog.clone());
+        let channel = ClientChannel::new(channel, self.flow.clone());
         tokio::spawn(serve_session(self.login()?, channel));
         reply.accept().await;
         Ok(())
@@ -107,9 +108,9 @@ impl Handler for Connection {
         reply: ChannelOpenHandle,
         _: &mut Session,
     ) -> Result<(), SshError> {
-        let (login, backlog) = (self.login()?, self.backlog.clone());
+        let (login, flow) = (self.login()?, self.flow.clone());
         let address = (host.to_owned(), port);
-        tokio::spawn(forward_inward(login, address, (channel, reply), backlog));
+        tokio::spawn(forward_inward(login, address, (channel, reply), flow));
         Ok(())
     }
 
@@ -124,7 +125,7 @@ impl Handler for Connection {
         match open.await {
             Ok(listener) => {
                 *port = listener.port.into();
-                let served = listener.serve(host.into(), session.handle(), self.backlog.clone());
+                let served = listener.serve(host.into(), session.handle(), self.flow.clone());
                 let task = AbortOnDropHandle::new(tokio::spawn(served));
                 self.listeners.insert(*port, task);
                 Ok(true)
@@ -146,18 +147,28 @@ impl Handler for Connection {
     }
 
     async fn data(&mut self, _: ChannelId, _: &[u8], _: &mut Session) -> Result<(), SshError> {
-        if self.backlog.is_large() {
+        if self.flow.has_large_backlog() {
             tokio::time::sleep(SLOW_PAUSE).await;
         }
         Ok(())
     }
 
     fn adjust_window(&mut self, _: ChannelId, _: u32) -> u32 {
-        if self.backlog.is_large() {
+        if self.flow.has_large_backlog() {
             SLOW_WINDOW_BYTES
         } else {
             WINDOW_BYTES
         }
+    }
+
+    async fn window_adjusted(
+        &mut self,
+        channel: ChannelId,
+        bytes: u32,
+        _: &mut Session,
+    ) -> Result<(), SshError> {
+        self.flow.set_window(channel, bytes);
+        Ok(())
     }
 
     async fn pty_request(

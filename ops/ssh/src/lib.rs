@@ -9,11 +9,12 @@
 //! - `relay`: input and output between a channel and a command
 //! - `sftp`: the checkpoints of an SFTP session
 //! - `channel`: the client's side of a channel; `command`: a command in the sandbox
-//! - `login`: the sandbox, the user and the shell of a connection
+//! - `login`: the sandbox, the user and the shell of a connection; `flow`: its flow control
 
 mod channel;
 mod command;
 mod connection;
+mod flow;
 mod login;
 mod ports;
 mod relay;

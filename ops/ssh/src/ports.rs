@@ -11,8 +11,9 @@ use tidepool_proto::ErrorReason;
 use tidepool_proto::api::{ExecRequest, OutputStream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::channel::{Backlog, ClientChannel, Input};
+use crate::channel::{ClientChannel, Input};
 use crate::command::{Command, CommandEvent, explain_old_tool, hang_up};
+use crate::flow::Flow;
 use crate::login::Login;
 use crate::{Result, fail};
 
@@ -33,13 +34,13 @@ pub(crate) async fn forward_inward(
     login: Arc<Login>,
     (host, port): (String, u32),
     (channel, reply): (Channel<Msg>, ChannelOpenHandle),
-    backlog: Backlog,
+    flow: Arc<Flow>,
 ) {
     let open = async { login.open_port(check_address(&host, port)?).await };
     match open.await {
         Ok(tunnel) => {
             reply.accept().await;
-            join(ClientChannel::new(channel, backlog), tunnel).await;
+            join(ClientChannel::new(channel, flow), tunnel).await;
         }
         Err(e) => {
             (login.to.warn)(&format!("cannot forward to {host}:{port}: {e}"));
@@ -104,10 +105,10 @@ impl Listener {
 
     /// Passes connections to the client, which knows the port by `host`. Listens again after a
     /// restore, and returns if that fails.
-    pub(crate) async fn serve(mut self, host: String, client: Handle, backlog: Backlog) {
+    pub(crate) async fn serve(mut self, host: String, client: Handle, flow: Arc<Flow>) {
         let (login, port) = (self.login.clone(), self.port);
         let error = loop {
-            let Err(error) = self.pass_connections(&host, &client, &backlog).await;
+            let Err(error) = self.pass_connections(&host, &client, &flow).await;
             if !error.may_pass() && error.reason() != Some(ErrorReason::RolledBack) {
                 break error;
             }
@@ -124,7 +125,7 @@ impl Listener {
         &mut self,
         host: &str,
         client: &Handle,
-        backlog: &Backlog,
+        flow: &Arc<Flow>,
     ) -> Result<Infallible> {
         loop {
             let temporary = self.read_port().await?;
@@ -135,7 +136,7 @@ impl Listener {
             let port = u32::from(self.port);
             let opened = client.channel_open_forwarded_tcpip(host, port, "127.0.0.1", 0);
             if let Ok(channel) = opened.await {
-                tokio::spawn(join(ClientChannel::new(channel, backlog.clone()), tunnel));
+                tokio::spawn(join(ClientChannel::new(channel, flow.clone()), tunnel));
             }
         }
     }

@@ -9,7 +9,7 @@ from examples import find_missing_line, find_unchecked_commands, list_examples, 
 from help_text import parse_help
 from links import find_broken_links, find_unlisted_designs
 from markdown import Page
-from usage import find_wrong_usage
+from usage import find_wrong_usage, split_commands
 
 # In two parts, or the check of this repository would look for that page.
 GUIDE = "docs/" + "guide.md"
@@ -109,6 +109,10 @@ class Usage(unittest.TestCase):
     def test_values_and_commands_inside_are_no_options(self):
         page = "```\nA=1 tidepool --json exec web --workdir --odd -- ls --all  # --none\n```"
         self.assertEqual(list_usage_faults(page), [])
+
+    def test_here_document_stays_with_its_command(self):
+        command = "cat <<'END'\na: b\nEND"
+        self.assertEqual(list(split_commands(f"{command}\ntrue\n")), [command, "true"])
 
     def test_unknown_command_and_option_are_named(self):
         page = "`tidepool exex web`\n```sh\ntrue; tidepool exec web --other 'a\nb'\n```"

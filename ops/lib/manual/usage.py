@@ -11,10 +11,13 @@ SHELLS = {"", "sh"}
 
 
 def split_commands(script: str) -> Iterator[str]:
-    """Yields the lines of a script, and keeps those together that a quotation spans."""
+    """Yields the lines of a script. A quotation or a here-document keeps its lines together."""
     command = ""
     for line in script.splitlines(keepends=True):
         command += line
+        document = re.match(r".*<<'(\w+)'\n", command)
+        if document and line.strip() != document[1]:
+            continue
         try:
             shlex.split(command, comments=True)
         except ValueError:

@@ -23,7 +23,8 @@ log = logging.getLogger("tidepool")
 
 def build_group(project: Project) -> Json:
     """Returns the group of a creation, with the provided images and with the copies."""
-    archives, limit = {}, MAX_BYTES
+    archives: dict[str, Json] = {}
+    limit = MAX_BYTES
     for copy in project.copies:
         packed = pack_copy(Path(copy["path"]), copy["mounted"], limit)
         archives[copy["volume"]] = {"archive": b64encode(packed).decode()}

@@ -94,7 +94,8 @@ class TidepoolEnvironment(BaseEnvironment):
     async def _provide_project(self, force_build: bool) -> Project:
         directory, prebuilt = self.environment_dir.absolute(), self.task_env_config.docker_image
         has_dockerfile = (directory / "Dockerfile").exists()
-        name, image = await self._name_image(), None
+        name = await self._name_image()
+        image: str | None = None
         main: Json = {"image": name, "build": str(directory) if has_dockerfile else None}
         if self.options.image or (prebuilt and not (force_build and has_dockerfile)):
             provided = (await self._provide_image(force_build)).name
@@ -147,6 +148,7 @@ class TidepoolEnvironment(BaseEnvironment):
         memory_mb, disk_mb = self._effective_memory_mb, self._effective_storage_mb
         self._client = AsyncClient()
         source: str | Project
+        entrypoint: list[str] | None
         if self._compose_files:
             # The limit of memory is that of `main` alone, and a group starts its programs itself.
             source, entrypoint, memory_mb = await self._provide_project(force_build), None, None

@@ -319,7 +319,7 @@ Examples:
   tidepool checkpoint diff web @2 @5
   tidepool checkpoint diff web @2 --patch --dir /code --exclude '*.pyc' | git apply
 
-If a patch lacks a changed file, such as one over 16 MiB, a warning names it and the exit code is 3.";
+If a limit keeps a changed file out of a patch, a warning names the file and the exit code is 3.";
 
 pub(crate) const CHECKPOINT_MERGE: &str = "\
 Apply the file changes of a fork to another sandbox. That sandbox is the fork's parent, or \

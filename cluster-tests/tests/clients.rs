@@ -42,6 +42,12 @@ fn e2b_javascript_sdk_runs_unchanged_while_sandboxes_and_hosts_die() {
 }
 
 #[test]
+#[ignore = "installs three frameworks: ops/test --long"]
+fn training_frameworks_keep_their_rollouts_while_sandboxes_and_hosts_die() {
+    run_suite("cluster-tests/training/test", &[]);
+}
+
+#[test]
 fn openssh_rsync_and_mcp_clients_work_while_hosts_die() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/access/test");
     run_command(script, &["--prepare"]);

@@ -6,9 +6,9 @@ import subprocess
 
 import pytest
 from cluster import IMAGE
-from rig import list_e2b_sandboxes
-
 from tidepool import Client
+
+from rig import list_e2b_sandboxes
 
 DOCKERFILE = f"""\
 FROM {IMAGE}

@@ -5,6 +5,7 @@ import subprocess
 from pathlib import Path
 
 from cluster import IMAGE, inject_fault
+
 from rig import list_e2b_sandboxes
 
 SHIPPED_CONFIG = "nemo_gym/sandbox/providers/e2b/configs/e2b.yaml"

@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 from cluster import inject_fault
+
 from rig import MODEL, count_replies, list_e2b_sandboxes, serve_model
 
 TASK = Path(__file__).parents[2] / "ops/python/examples/harbor_task"

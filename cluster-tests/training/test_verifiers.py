@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from cluster import inject_fault
+
 from rig import MODEL, count_replies, list_e2b_sandboxes, serve_model
 
 CONFIG = """

@@ -8,7 +8,7 @@ use prost::Message;
 use prost::encoding::{WireType, decode_key, encode_key};
 
 /// Fields that are newer than some examples. Those must read them as unset.
-const UNSET_FIELDS: [&str; 8] = [
+const UNSET_FIELDS: [&str; 10] = [
     ", restart_s: 0, forget_after_s: 0",
     ", features: []",
     ", needs: []",
@@ -17,6 +17,8 @@ const UNSET_FIELDS: [&str; 8] = [
     ", load: None",
     ", loads: []",
     ", expected_version: None",
+    ", image: 0",
+    ", images: None",
 ];
 
 /// Checks that each example's bytes decode to its message and back, and that every operation of

@@ -56,7 +56,7 @@ def test_model_forks_merges_compares_and_rolls_back(member):
         tools.call("remove_sandbox", sandbox="trial", forget=True)
         tools.call("remove_sandbox", sandbox="main")
         [dead] = tools.call("list_sandboxes")["sandboxes"]
-        with refused("is not running"):
+        with refused("is not running.*the tool rollback"):
             tools.call("run_command", sandbox="main", command="true")
         tools.call("rollback", sandbox="main", checkpoint=dead["checkpoint"])
         listed = tools.call("list_files", sandbox="main", path="/code")
@@ -73,6 +73,12 @@ def test_commands_and_files_keep_to_their_limits_and_keys(member, box, url):
         first = run("echo x >>/n; wc -l </n; echo no >&2; [[ a = b ]]", key="once")
         assert (first["exit_code"], first["stdout"], first["stderr"]) == (1, "1\n", "no\n")
         assert run("echo x >>/n; wc -l </n; echo no >&2; [[ a = b ]]", key="once") == first
+        keyed = {"sandbox": box, "path": "/keyed", "key": "write"}
+        assert "warnings" not in tools.call("write_file", **keyed, content="one")
+        assert "NOT" in tools.call("write_file", **keyed, content="two")["warnings"][0]
+        late = run("echo x >>/n; wc -l </n; echo no >&2; [[ a = b ]]", key="once")
+        assert "nothing ran now" in late["warnings"][0]
+        assert "not UTF-8" in run(r"printf '\377'")["warnings"][0]
         long = run("seq 100000 | tee /long")
         assert "bytes left out" in long["stdout"] and long["stdout"].endswith("\n100000\n")
         assert len(long["stdout"]) < 25_000 and long["warnings"]

@@ -25,6 +25,12 @@ impl Excerpt {
         self.left_out > 0
     }
 
+    /// Returns whether the output is whole, and yet [`Self::to_text`] replaces some of its bytes.
+    pub(crate) fn is_binary(&self) -> bool {
+        let bytes = [self.head.as_slice(), self.tail.as_slice()].concat();
+        !self.is_cut() && std::str::from_utf8(&bytes).is_err()
+    }
+
     /// Bytes that are not UTF-8 become U+FFFD.
     pub(crate) fn to_text(&self) -> String {
         let gap = match self.left_out {

@@ -10,6 +10,7 @@ use rmcp::service::RequestContext;
 use rmcp::{ErrorData, RoleServer, ServerHandler, ServiceExt};
 use serde_json::Value;
 use tidepool_host_client::{ClientError, HostClient, calls};
+use tidepool_proto::ErrorReason;
 
 use crate::tool::{Caller, refuse};
 use crate::tools::TOOLS;
@@ -57,6 +58,18 @@ impl McpServer {
     }
 }
 
+/// The host's advice names the command line, which a model does not have.
+fn explain(error: &ClientError) -> String {
+    let advice = match error.reason() {
+        Some(ErrorReason::Dead) => {
+            "the tool rollback starts a dead sandbox, with its checkpoint from list_sandboxes"
+        }
+        Some(ErrorReason::Paused) => "no tool resumes a sandbox, so ask the user",
+        _ => return error.to_string(),
+    };
+    format!("{error}; {advice}")
+}
+
 impl ServerHandler for McpServer {
     fn get_info(&self) -> ServerConfig {
         ServerConfig::new(ServerCapabilities::builder().enable_tools().build())
@@ -91,7 +104,7 @@ impl ServerHandler for McpServer {
         // A failure is a result too, so that the model reads it and can react.
         let result = match (entry.call)(arguments, caller).await {
             Ok(result) => CallToolResult::structured(result),
-            Err(e) => CallToolResult::error(vec![ContentBlock::text(e.to_string())]),
+            Err(e) => CallToolResult::error(vec![ContentBlock::text(explain(&e))]),
         };
         Ok(result.into())
     }

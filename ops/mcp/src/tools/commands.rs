@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tidepool_host_client::{Call, Events, Retry, calls};
+use tidepool_proto::TurnNo;
 use tidepool_proto::api::files::FileQuery;
 use tidepool_proto::api::{ExecEvent, ExecRequest};
 use tidepool_proto::exec_output::{OutputReader, ReadEvent};
@@ -66,7 +67,7 @@ impl Tool for RunCommand {
             ..ExecRequest::default()
         };
         let call = calls::run_exec(&self.sandbox, &request);
-        let followed = Follower::default().follow(caller, &call);
+        let followed = Follower::default().follow(caller, &self.sandbox, &call);
         if let Some(result) = caller.cancelled.run_until_cancelled(followed).await {
             return result;
         }
@@ -99,14 +100,21 @@ async fn choose_shell(
 struct Follower {
     reader: OutputReader,
     output: [Excerpt; 2],
+    /// The first response has come from the journal, so an earlier call has run the command.
+    is_repetition: Option<bool>,
 }
 
 impl Follower {
-    async fn follow(mut self, caller: &Caller, call: &Call<Events<ExecEvent>>) -> Result<Value> {
+    async fn follow(
+        mut self,
+        caller: &Caller,
+        sandbox: &str,
+        call: &Call<Events<ExecEvent>>,
+    ) -> Result<Value> {
         let mut retry = Retry::until_available();
         loop {
             let since = Instant::now();
-            let error = match self.read_response(caller, call).await {
+            let error = match self.read_response(caller, sandbox, call).await {
                 Err(error) if error.ends_with_failover() => error,
                 ended => return ended,
             };
@@ -120,21 +128,26 @@ impl Follower {
     async fn read_response(
         &mut self,
         caller: &Caller,
+        sandbox: &str,
         call: &Call<Events<ExecEvent>>,
     ) -> Result<Value> {
         let mut events = caller.host.ask(call).await?;
         loop {
             let news = self.reader.read(events.next_event().await?);
             for new in news.map_err(|e| refuse(format!("the output is not base64: {e}")))? {
-                if let Some(result) = self.take_event(new)? {
+                let mut newest = None;
+                if matches!(new, ReadEvent::Exit { .. }) && self.is_repetition == Some(true) {
+                    newest = Some(caller.ask(calls::show_sandbox(sandbox)).await?.turn);
+                }
+                if let Some(result) = self.take_event(new, newest)? {
                     return Ok(result);
                 }
             }
         }
     }
 
-    /// Returns the tool's result at the last event.
-    fn take_event(&mut self, event: ReadEvent) -> Result<Option<Value>> {
+    /// Returns the tool's result at the last event. `newest` is the sandbox's turn at a repetition.
+    fn take_event(&mut self, event: ReadEvent, newest: Option<TurnNo>) -> Result<Option<Value>> {
         let (status, turn, truncated) = match event {
             ReadEvent::Exit {
                 status,
@@ -151,7 +164,11 @@ impl Follower {
                 self.output[stream as usize] = Excerpt::default();
                 return Ok(None);
             }
-            ReadEvent::Started { .. } | ReadEvent::Gap => return Ok(None),
+            ReadEvent::Started { replayed, .. } => {
+                self.is_repetition.get_or_insert(replayed);
+                return Ok(None);
+            }
+            ReadEvent::Gap => return Ok(None),
         };
         let mut warnings = list_warnings(&turn);
         if status == ExitStatus::TimedOut {
@@ -159,6 +176,16 @@ impl Follower {
         }
         if truncated || self.output.iter().any(Excerpt::is_cut) {
             warnings.push("a part of the output is left out; a file would keep all".into());
+        }
+        if self.output.iter().any(Excerpt::is_binary) {
+            warnings.push("bytes that are not UTF-8 are replaced; base64 would keep them".into());
+        }
+        if let Some(newest) = newest.filter(|newest| newest.0 > turn.turn.0) {
+            warnings.push(format!(
+                "this is the first result of the key, and nothing ran now; the sandbox has gone on \
+                 to {}, and after a rollback it may lack the command's effects",
+                name_checkpoint(newest)
+            ));
         }
         let [stdout, stderr] = &self.output;
         let result = json!({

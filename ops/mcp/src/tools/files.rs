@@ -11,7 +11,7 @@ use tidepool_basics::keyed_locks::KeyedLocks;
 use tidepool_host_client::{calls, outlast_failover, read_start};
 use tidepool_proto::api::files::{FileInfo, FileQuery};
 
-use crate::tool::{Caller, Effect, Result, Tool, build_list, choose_key, refuse};
+use crate::tool::{Caller, Effect, Result, Tool, add_warnings, build_list, choose_key, refuse};
 
 /// The most bytes that one call reads.
 const MAX_READ_BYTES: usize = 48 << 10;
@@ -167,11 +167,22 @@ impl Tool for WriteFile {
         } else {
             self.content.into_bytes()
         };
-        let query = FileQuery {
-            key: choose_key(self.key),
-            ..build_query(self.path, self.service)
+        let mut query = build_query(self.path, self.service);
+        // The host answers a used key with success, whatever the content is.
+        let check = self.key.is_some().then(|| (query.clone(), data.clone()));
+        query.key = choose_key(self.key);
+        let written = write(caller, &self.sandbox, &query, data).await?;
+        let Some((query, data)) = check else {
+            return Ok(written);
         };
-        write(caller, &self.sandbox, &query, data).await
+        let differs = match read(caller, &self.sandbox, &query, data.len()).await {
+            Err(e) if e.is_of_file() => false,
+            found => found? != data,
+        };
+        let warning = "the file does NOT have this content: a call that repeats a key writes \
+                       nothing, or the file has changed since; to write it, call without the key";
+        let warnings = Vec::from_iter(differs.then(|| warning.to_owned()));
+        Ok(add_warnings(written, warnings))
     }
 }
 
@@ -212,8 +223,14 @@ impl Tool for EditFile {
 
 fn replace_once(text: &str, old: &str, new: &str) -> Result<String> {
     match (text.find(old), text.rfind(old)) {
+        (None, _) if text.replace("\r\n", "\n").contains(old) => Err(refuse(
+            "the file's lines end with \\r\\n; end the lines of old_text and new_text so too",
+        )),
         (None, _) => Err(refuse("old_text is not in the file; read the file again")),
         (first, last) if first == last => Ok(text.replacen(old, new, 1)),
+        _ if old.is_empty() => Err(refuse(
+            "old_text is empty; write_file replaces a whole file",
+        )),
         _ => Err(refuse(
             "old_text is in the file more than once; add the lines around it",
         )),
@@ -239,6 +256,10 @@ mod tests {
         assert_eq!(replace_once("a b a", "b", "c").unwrap(), "a c a");
         for (text, old) in [("a b a", "a"), ("aaa", "aa"), ("a", "b"), ("a", "")] {
             assert!(replace_once(text, old, "c").is_err(), "{old:?} in {text}");
+        }
+        for (old, cause) in [("a\nb", "\\r\\n"), ("", "is empty")] {
+            let error = replace_once("a\r\nb", old, "c").unwrap_err();
+            assert!(error.to_string().contains(cause), "{error}");
         }
     }
 }

@@ -140,6 +140,12 @@ peer.sendall(b"box"); peer.shutdown(socket.SHUT_WR); print(peer.makefile().read(
     line = f"tidepool ssh -o ExitOnForwardFailure=yes -R 8080:localhost:1 {box} true"
     code, _, errors = member.attempt(line)
     assert code == 255 and "Address already in use" in errors, errors
+    # A fork has the listener without its client. Only there may another session take the port.
+    member.ask(f"fork {box} {box}-fork")
+    take = "tidepool ssh -o ExitOnForwardFailure=yes -R 9090:localhost:1"
+    member.run(f"{take} {box}-fork true")
+    member.ask(f"sandbox rm {box}-fork --forget")
+    assert member.attempt(f"{take} {box} true")[0] == 255
     session.process.kill()
     wait_until("its commands end", lambda: member.ask(f"command list {box}") == [])
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use russh::server::{ChannelOpenHandle, Handle, Msg};
 use russh::{Channel, ChannelOpenFailure};
-use tidepool_host_client::Tunnel;
+use tidepool_host_client::{Tunnel, calls};
 use tidepool_proto::ErrorReason;
-use tidepool_proto::api::{ExecRequest, OutputStream};
+use tidepool_proto::api::{ExecRequest, ExecState, OutputStream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::channel::{ClientChannel, Input};
@@ -73,6 +73,31 @@ async fn join(channel: ClientChannel, tunnel: Tunnel) {
     output.close().await;
 }
 
+fn build_listen_request(login: &Login, port: u16) -> ExecRequest {
+    ExecRequest {
+        // It has no state that is worth a checkpoint.
+        checkpoint_every_ms: Some(0),
+        ..login.build_tool_request(&["listen", &port.to_string()])
+    }
+}
+
+/// Frees a port from listeners without a client, which a fork or a restore brings back from a
+/// checkpoint. Returns whether there were any.
+async fn end_abandoned_listeners(login: &Login, port: u16) -> Result<bool> {
+    let (host, sandbox) = (&login.to.host, &login.to.sandbox);
+    let argv = build_listen_request(login, port).argv;
+    let commands = host.ask(&calls::list_execs(sandbox)).await?;
+    let is_detached = |key: &str| {
+        (commands.iter()).any(|command| command.key == key && command.state == ExecState::Detached)
+    };
+    let mut jobs = host.ask(&calls::list_jobs(sandbox)).await?;
+    jobs.retain(|job| job.request.argv == argv && is_detached(&job.request.key));
+    for job in &jobs {
+        hang_up(login, &job.request).await;
+    }
+    Ok(!jobs.is_empty())
+}
+
 /// A port in the sandbox whose connections go to the client. The command that listens there is
 /// `scheduler/init/src/ssh/listener.rs`.
 pub(crate) struct Listener {
@@ -87,11 +112,17 @@ pub(crate) struct Listener {
 impl Listener {
     /// With port 0, the sandbox chooses one.
     pub(crate) async fn open(login: Arc<Login>, port: u16) -> Result<Self> {
-        let request = ExecRequest {
-            // It has no state that is worth a checkpoint.
-            checkpoint_every_ms: Some(0),
-            ..login.build_tool_request(&["listen", &port.to_string()])
-        };
+        match Self::start(login.clone(), port).await {
+            Err(e) if !e.may_pass() => match end_abandoned_listeners(&login, port).await {
+                Ok(true) => Self::start(login, port).await,
+                _ => Err(e),
+            },
+            started => started,
+        }
+    }
+
+    async fn start(login: Arc<Login>, port: u16) -> Result<Self> {
+        let request = build_listen_request(&login, port);
         let mut listener = Self {
             command: Command::start(&login, &request).await?,
             login,

@@ -157,6 +157,12 @@ async fn upload(from: &str, mut to: RemotePath, client: &Client) -> Result<FileI
         Err(e) if e.kind() == Some(ErrorKind::NotFound) => false,
         info => info?.kind == FileKind::Directory,
     };
+    if from == STREAM && is_dir {
+        let text = format!("{} is a directory, and - is one file", to.query.path);
+        return Err(Failure::usage(human::escape(&text)).hint(
+            "name the file; to unpack an archive, use `tidepool exec -i SANDBOX -- tar x -C DIR`",
+        ));
+    }
     to.query.path = choose_target(from, &to.query.path, is_dir)
         .display()
         .to_string();

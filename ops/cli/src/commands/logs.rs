@@ -92,6 +92,13 @@ pub(crate) async fn run(args: LogsArgs, client: &Client, ui: Ui) -> Result<(), F
     let mut streams = are_terminals.map(|is_terminal| Stream::new(is_terminal, args.timestamps));
     let call = calls::read_log(&args.sandbox.name, &query);
     let mut page = client.ask(&call).await?;
+    let wants_all = query.tail.is_none() && query.since_ms.is_none() && !args.follow;
+    if let Some(key) = &query.key
+        && wants_all
+        && page.entries.is_empty()
+    {
+        ui.note(&format!("the log has no output with the key {key:?}"));
+    }
     loop {
         for note in &page.notes {
             ui.note(&human::escape(note));

@@ -19,7 +19,7 @@ use tidepool_runtime::{HostMount, Network, SandboxSpec};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 
 use crate::clock::now_ms;
-use crate::error::{HostError, Result};
+use crate::error::{HostError, Result, chain};
 use crate::host::Host;
 use crate::models::list_variables;
 use crate::operations::attach::{self, Attachments};
@@ -278,6 +278,12 @@ pub(crate) async fn register_name(
                 && let Err(e) = host.claims.forget_assignment(id).await
             {
                 tracing::debug!(sandbox = %id, error = %e, "cannot forget an assignment");
+            }
+            let why = chain(&e);
+            if e.kind() == ErrorKind::Conflict && why.contains("has the name") {
+                return Err(HostError::conflict(format!(
+                    "{why}; choose another name, or remove that sandbox and forget its checkpoints"
+                )));
             }
             return Err(e.into());
         }

@@ -150,8 +150,11 @@ pub(crate) fn check_no_input(sandbox: &Sandbox) -> Result<()> {
     let Some(command) = commands.iter().find(|command| command.is_interactive) else {
         return Ok(());
     };
+    let is_of_ssh = command.key.starts_with("ssh-");
+    let session = if is_of_ssh { "the SSH session of " } else { "" };
     Err(HostError::conflict(format!(
-        "the disk of {} cannot grow while a command has a terminal or input; end `{}` first",
+        "the disk of {} cannot grow while a command has a terminal or input; \
+         end {session}`{}` first",
         sandbox.record.name, command.command
     )))
 }

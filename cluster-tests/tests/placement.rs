@@ -132,6 +132,14 @@ fn full_host_evicts_and_a_full_cluster_refuses_waits_and_keeps_what_a_drain_cann
     host.wait_for_condition("memory_full");
     assert!(show(host, moved)["stranded"].to_string().contains("waits"));
     assert_eq!(run(host, "status").json()["memory"]["waiting"], 1);
+    for asked in [host, fleet.host(1)] {
+        wait_until("the list shows the wait", || {
+            let listed = run(asked, "sandbox list").json();
+            let mut all = listed.as_array().expect("a list").iter();
+            let found = all.find(|sandbox| sandbox["name"] == moved);
+            found.is_some_and(|s| s["stranded"].is_string() && s["checkpoint"].is_string())
+        });
+    }
 
     hold_memory(host, "c", 42);
     let refused = run(host, "sandbox create d small");

@@ -109,7 +109,8 @@ Examples:
 
 pub(crate) const SANDBOX_LIST_AFTER: &str = "\
 The state `dead` means that a sandbox is not running: it was stopped or removed, or it has died.
-Start it again with `tidepool restore SANDBOX`.
+Start it again with `tidepool restore SANDBOX`. A sandbox that waits for memory is `dead` too, but
+starts by itself; its JSON has the field `stranded`.
 
 Without --limit, the oldest sandbox comes first. With --limit, the order is arbitrary but stable,
 so that you can fetch the next page with --after.
@@ -117,7 +118,7 @@ so that you can fetch the next page with --after.
 Examples:
   tidepool sandbox list
   tidepool sandbox list --limit 100
-  tidepool sandbox list --json | jq -r '.[] | select(.state == \"dead\") | .name'";
+  tidepool sandbox list --json | jq -r '.[] | select(.state == \"paused\") | .name'";
 
 pub(crate) const SANDBOX_SHOW_AFTER: &str = "\
 Example:

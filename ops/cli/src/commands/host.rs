@@ -21,6 +21,10 @@ use crate::ui::{Ui, flexible, left, right, table};
 /// A host that has just died still has its lease. `replace` waits this long for its end.
 const LOSS_WAIT: Duration = Duration::from_secs(15);
 const LOSS_POLL: Duration = Duration::from_millis(250);
+/// In this time, the next host of a sandbox finds out whether it has the memory.
+const ARRIVAL_TIME: Duration = Duration::from_secs(1);
+/// The machine may go at any moment, so `evacuate` spends no more time on its warnings.
+const WARNING_TIME: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Serialize)]
 struct ChangedHost {
@@ -329,6 +333,18 @@ async fn replace_host(client: &Client, ui: Ui, host: &str, minutes: u64) -> Resu
     ui.print_result(&changed, || token)
 }
 
+/// Names the sandboxes that wait for memory. An evacuation moves sandboxes that fit nowhere.
+async fn warn_of_waits(client: &Client, ui: Ui) {
+    tokio::time::sleep(ARRIVAL_TIME).await;
+    let listed = client.ask(&calls::list_sandboxes()).await;
+    for sandbox in listed.unwrap_or_default() {
+        if let Some(why) = &sandbox.stranded {
+            let text = format!("{} is saved, but runs nowhere: {why}", sandbox.name);
+            ui.warn(&human::escape(&text));
+        }
+    }
+}
+
 async fn evacuate_host(
     client: &Client,
     ui: Ui,
@@ -341,6 +357,9 @@ async fn evacuate_host(
     let done = client.ask(&calls::evacuate_host(host, &request)).await?;
     let moved = human::count(done.moved, "sandbox", "sandboxes");
     ui.print_result(&done, || format!("{moved} left {}", human::escape(host)))?;
+    if done.moved > 0 {
+        let _ = tokio::time::timeout(WARNING_TIME, warn_of_waits(client, ui)).await;
+    }
     if done.remaining.is_empty() {
         return Ok(());
     }

@@ -1,8 +1,8 @@
-//! `tidepool sandbox renew`, and the description of a time to live.
+//! `tidepool sandbox renew`, and the descriptions of a time to live.
 
 use clap::Args;
 use tidepool_host_client::calls;
-use tidepool_proto::api::{Lifetime, OnExpiry, RenewSandbox};
+use tidepool_proto::api::{Lifetime, OnExpiry, RenewSandbox, SandboxInfo, SandboxState};
 use tidepool_startup::seconds::parse_seconds;
 
 use crate::args::SandboxArg;
@@ -40,7 +40,27 @@ pub(super) async fn renew_sandbox(args: RenewArgs, client: &Client, ui: Ui) -> R
     })
 }
 
-pub(super) fn describe(lifetime: &Lifetime) -> String {
+/// Warns if the checkpoints of a stopped sandbox last only until the end of its time to live.
+pub(super) fn warn_of_deletion(sandbox: &SandboxInfo, ui: Ui) {
+    if let Some(lifetime) = sandbox.lifetime.filter(|l| l.on_expiry == OnExpiry::Remove) {
+        let (name, end) = (human::escape(&sandbox.name), human::time(lifetime.end_ms()));
+        ui.warn(&format!(
+            "{name} is deleted with its checkpoints when its time to live ends, after {end}; to \
+             keep it, run `tidepool sandbox renew {name} --ttl 0s`"
+        ));
+    }
+}
+
+/// Names no end for a sandbox that does not run and so has no sleep ahead.
+pub(super) fn describe_in_state(lifetime: &Lifetime, state: SandboxState) -> String {
+    if state == SandboxState::Dead && lifetime.on_expiry == OnExpiry::Sleep {
+        let ttl = human::duration(lifetime.ttl_s.into());
+        return format!("{ttl}; it ends in sleep, so it has no effect until the sandbox runs");
+    }
+    describe(lifetime)
+}
+
+fn describe(lifetime: &Lifetime) -> String {
     let action = match lifetime.on_expiry {
         OnExpiry::Sleep => "sleeps",
         OnExpiry::Remove => "is removed",

@@ -153,7 +153,7 @@ fn check_detached(args: &RunArgs) -> Result<(), Failure> {
 }
 
 fn make_plan(args: RunArgs) -> Result<Plan, Failure> {
-    args.sandbox.check_network()?;
+    args.sandbox.check_conflicts()?;
     let (mut options, is_like_docker) = (args.exec, args.image.is_none());
     let image = match args.image {
         Some(image) => image,

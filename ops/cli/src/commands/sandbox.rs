@@ -20,7 +20,7 @@ use crate::commands::compose::{ComposeOptions, prepare_group};
 use crate::commands::egress::EgressOptions;
 use crate::commands::events::warn_of_cut_request;
 use crate::commands::image_pull::create_with_login;
-use crate::commands::lifetime::{RenewArgs, renew_sandbox};
+use crate::commands::lifetime::{RenewArgs, renew_sandbox, warn_of_deletion};
 use crate::commands::resize::{self, ResizeArgs, resize_sandbox};
 use crate::commands::sandbox_text::{describe, describe_list};
 use crate::commands::volume::{parse_image_mount, parse_volume};
@@ -267,8 +267,16 @@ impl SandboxOptions {
         self.network.is_some() || self.opens_network()
     }
 
-    /// Refuses `--network=none` beside an option that would give the sandbox a network.
-    pub(crate) fn check_network(&self) -> Result<(), Failure> {
+    /// Refuses options that contradict each other.
+    pub(crate) fn check_conflicts(&self) -> Result<(), Failure> {
+        for (key, value) in &self.label {
+            if self.label.iter().any(|(k, v)| k == key && v != value) {
+                let key = human::escape(key);
+                let text =
+                    format!("the label {key} is given with two values, but can have only one");
+                return Err(Failure::usage(text));
+            }
+        }
         if self.network == Some(false) && self.opens_network() {
             return Err(Failure::usage(
                 "`--network none` excludes --private-networks, and rules such as --allow",
@@ -433,7 +441,7 @@ pub(crate) async fn run(command: SandboxCommand, client: &Client, ui: Ui) -> Res
 }
 
 async fn create_sandbox(args: CreateArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
-    args.options.check_network()?;
+    args.options.check_conflicts()?;
     let image = args.image.or(args.image_name).unwrap_or_default();
     let has_project = args.compose.has_project();
     let env_files: &[PathBuf] = if has_project { &[] } else { &args.env_file };
@@ -474,12 +482,22 @@ async fn list_sandboxes(
         None => calls::list_labelled(labels),
     };
     let sandboxes = client.ask(&call).await?;
+    if sandboxes.is_empty() && !labels.is_empty() {
+        note_no_match(labels, ui);
+    }
     if let Some(last) = sandboxes.last()
         && range.limit == Some(sandboxes.len() as u32)
     {
         ui.note(&format!("more may follow: add --after {}", last.id));
     }
     ui.print_result(&sandboxes, || describe_list(&sandboxes))
+}
+
+fn note_no_match(labels: &[(String, String)], ui: Ui) {
+    ui.note("no sandbox has these labels");
+    if labels.iter().any(|(_, value)| value.contains(',')) {
+        ui.note("a comma is part of a label's value; for several labels, repeat --label");
+    }
 }
 
 async fn change_state(call: Call<SandboxInfo>, client: &Client, ui: Ui) -> Result<(), Failure> {
@@ -534,6 +552,7 @@ pub(super) async fn save_and_stop(
     let info = client.ask(&calls::show_sandbox(sandbox)).await?;
     let name = human::escape(&info.name);
     warn_of_cut_request(&info, client, ui).await;
+    warn_of_deletion(&info, ui);
     if is_running_for_e2b(&info, client).await {
         ui.warn(&format!(
             "{name} belongs to the E2B API, so the next request of an E2B client restores it; to \
@@ -608,12 +627,19 @@ async fn remove_sandboxes(args: RmArgs, client: &Client, ui: Ui) -> Result<(), F
         let labelled = client.ask(&calls::list_labelled(&args.label)).await?;
         chosen.extend(labelled.into_iter().map(|s| (s.name, s.id.to_string())));
         if chosen.is_empty() {
-            ui.note("no sandbox has these labels");
+            note_no_match(&args.label, ui);
         }
     }
     for (sandbox, which) in chosen {
         match remove_sandbox(&which, args.forget, args.dry_run, client).await {
-            Ok(removed) => done.removed.push(Removed { sandbox, ..removed }),
+            Ok(removed) => {
+                if removed.restorable
+                    && let Ok(info) = client.ask(&calls::show_sandbox(&which)).await
+                {
+                    warn_of_deletion(&info, ui);
+                }
+                done.removed.push(Removed { sandbox, ..removed });
+            }
             Err(e) => {
                 done.failed.push(NotRemoved {
                     sandbox,

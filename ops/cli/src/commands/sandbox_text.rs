@@ -30,7 +30,9 @@ fn sandbox_row(s: &SandboxInfo) -> Vec<String> {
     if s.lacks_processes.is_some() {
         notes.push("processes not saved".to_owned());
     }
-    if let (SandboxState::Dead, Some(death)) = (s.state, &s.last_death) {
+    if let Some(why) = &s.stranded {
+        notes.push(human::escape(why));
+    } else if let (SandboxState::Dead, Some(death)) = (s.state, &s.last_death) {
         notes.push(describe_death(death));
     } else if is_restorable(s) {
         notes.push("not running; can be restored".to_owned());
@@ -73,7 +75,10 @@ pub(crate) fn describe(s: &SandboxInfo) -> String {
         ("limits", describe_limits(s.limits)),
     ];
     if let Some(lifetime) = &s.lifetime {
-        rows.push(("time to live", lifetime::describe(lifetime)));
+        rows.push((
+            "time to live",
+            lifetime::describe_in_state(lifetime, s.state),
+        ));
     }
     if !s.labels.is_empty() {
         rows.push(("labels", describe_labels(s)));

@@ -1,9 +1,10 @@
 //! Tells the user of `exec` why the command has not started: an earlier request with the same key
-//! still runs, or a checkpoint is being committed.
+//! still runs, a checkpoint is being committed, or no host runs the sandbox.
 
 use std::time::Duration;
 
 use tidepool_basics::clock::now_ms;
+use tidepool_host_client::calls;
 use tidepool_proto::api::{ExecInfo, ExecState};
 use tokio::task::AbortHandle;
 
@@ -26,7 +27,7 @@ impl WaitNotes {
     pub(super) fn start(client: &Client, ui: Ui, sandbox: &str, key: &str) -> Self {
         let (client, sandbox, key) = (client.clone(), sandbox.to_owned(), key.to_owned());
         let task = tokio::spawn(async move {
-            let mut noted = None;
+            let (mut noted, mut is_absence_noted) = (None, false);
             tokio::time::sleep(FIRST_NOTE).await;
             loop {
                 // Errors are ignored here: the exec request reports them.
@@ -39,6 +40,14 @@ impl WaitNotes {
                     noted = Some(blocking.key.clone());
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
+                // Not in the first round, so that a usual failover or wake stays silent.
+                if !is_absence_noted
+                    && let Ok(info) = client.ask(&calls::show_sandbox(&sandbox)).await
+                    && let Some(why) = info.stranded
+                {
+                    ui.note(&human::escape(&format!("waiting for {sandbox}: {why}")));
+                    is_absence_noted = true;
+                }
             }
         });
         Self(task.abort_handle())

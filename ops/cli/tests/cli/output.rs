@@ -459,6 +459,34 @@ fn removal_without_forget_keeps_the_checkpoints() {
 }
 
 #[test]
+fn stop_and_removal_warn_of_a_time_to_live_that_deletes_the_checkpoints() {
+    for (action, is_deleted) in [("remove", true), ("sleep", false)] {
+        let mut web = sandbox("web", "dead");
+        web["lifetime"] = json!({"ttl_s": 60, "on_expiry": action, "renewed_ms": 0});
+        let server = Server::new([
+            (
+                "DELETE /v1/sandboxes/web?forget=false",
+                Reply::json(json!({})),
+            ),
+            ("POST /v1/sandboxes/web/stop", Reply::json(json!({}))),
+            ("GET /v1/sandboxes/web", Reply::json(web)),
+        ]);
+        for command in ["sandbox rm web", "sandbox stop web"] {
+            let run = server.run(command);
+            assert_eq!(run.code, 0, "{run:?}");
+            assert_eq!(run.stderr.contains("--ttl 0s"), is_deleted, "{run:?}");
+        }
+        let run = server.run("sandbox show web");
+        assert_eq!(run.stdout.contains("1970-"), is_deleted, "{run:?}");
+        let run = server.run("sandbox create new debian -l a=1 -l a=2");
+        assert!(
+            run.code == 2 && run.stderr.contains("two values"),
+            "{run:?}"
+        );
+    }
+}
+
+#[test]
 fn dry_run_prints_the_request_and_changes_nothing() {
     let newest = format!("/v1/sandboxes/{ID}/checkpoints/{}", hash('c'));
     let older = format!("/v1/sandboxes/{ID}/checkpoints/@3");

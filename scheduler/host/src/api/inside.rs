@@ -44,7 +44,7 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
         .merge(super::services::list_routes())
 }
 
-/// The routes that wake no sandbox.
+/// The routes that wake no sandbox, and do not wait until a host has memory for it.
 pub(super) fn list_quiet_routes() -> OpenApiRouter<Arc<Host>> {
     OpenApiRouter::new()
         .routes(routes!(read_usage))

@@ -33,7 +33,14 @@ async fn renew_sandbox(
     let (id, renewal) = lifetimes::renew_sandbox(&host, &name, request).await?;
     // Plain renewals would flood the log.
     if request != RenewSandbox::default() {
-        let message = format!("set the time to live of sandbox {}", renewal.sandbox);
+        let message = match (&renewal.sandbox, renewal.lifetime) {
+            (name, Some(new)) => format!(
+                "set the time to live of sandbox {name} to {} s; action at its end: {}",
+                new.ttl_s,
+                new.on_expiry.name()
+            ),
+            (name, None) => format!("removed the time to live of sandbox {name}"),
+        };
         let event = (actor.did("sandbox.lifetime_changed", message))
             .about(&renewal.sandbox, id)
             .with("ttl_s", renewal.lifetime.map_or(0, |new| new.ttl_s))

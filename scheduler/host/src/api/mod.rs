@@ -65,7 +65,7 @@ use self::actor::{Caller, identify_caller};
 use self::authority::Operator;
 use self::labels::OperatorClient;
 use self::socket::SocketListener;
-use crate::cluster::forwarding::{forward, forward_to_running};
+use crate::cluster::forwarding::{forward, forward_to_running, forward_to_running_or_waiting};
 use crate::daemon::Daemon;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
@@ -127,6 +127,7 @@ fn router(daemon: Arc<Daemon>) -> Router {
     let name = Arc::<str>::from(host.config.choose_host_name());
     let to_holder = from_fn_with_state(host.clone(), forward);
     let to_running = from_fn_with_state(host.clone(), forward_to_running);
+    let to_waiting = from_fn_with_state(host.clone(), forward_to_running_or_waiting);
     let awake = from_fn_with_state(host.clone(), sleep::keep_awake);
     let of_holder = list_waking_routes()
         .route_layer(awake.clone())
@@ -137,7 +138,6 @@ fn router(daemon: Arc<Daemon>) -> Router {
     let of_running = inside::list_routes()
         .merge(egress::list_running_routes())
         .route_layer(awake)
-        .merge(inside::list_quiet_routes())
         .merge(resize::list_routes())
         .merge(sleep::list_routes());
     let operator = OperatorClient(daemon.require_operator().ok().cloned());
@@ -153,6 +153,7 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .merge(builds::list_routes())
         .merge(compose::list_routes())
         .merge(of_holder.route_layer(to_holder))
+        .merge(inside::list_quiet_routes().route_layer(to_waiting))
         .merge(of_running.route_layer(to_running));
     let routes = Router::from(of_daemon.with_state::<()>(daemon))
         .merge(of_host.with_state::<()>(host.clone()))

@@ -156,7 +156,7 @@ async fn list_sandboxes(
     Query(range): Query<SandboxRange>,
 ) -> Result<Json<Vec<SandboxInfo>>> {
     let listed = if headers.contains_key(FORWARDED) {
-        listing::list_living_here(&host, &range).await
+        listing::list_held_here(&host, &range).await
     } else if range == SandboxRange::default() {
         listing::list_everywhere(&host, actor.team()).await
     } else {

@@ -64,6 +64,9 @@ pub(super) async fn start_assigned(
     }
     let Some(_promise) = admit_or_wait(host, membership, &sandbox, assignment).await else {
         sandbox.note(LifeEvent::Located(Whereabouts::Pending));
+        drop(state);
+        // This host describes the sandbox during the wait. A failure must not end the wait.
+        let _ = host.locator().refresh_stopped(&sandbox).await;
         return Ok(());
     };
     let restored = restore_assigned(host, me, &sandbox, &mut state, assignment).await;

@@ -77,6 +77,26 @@ pub(crate) async fn forward_to_running(
     request: Request,
     next: Next,
 ) -> Result<Response> {
+    forward_when_settled(&host, &parameters, request, next, false).await
+}
+
+/// As [`forward_to_running`], but this host answers at once if the sandbox waits here for memory.
+pub(crate) async fn forward_to_running_or_waiting(
+    State(host): State<Arc<Host>>,
+    Path(parameters): Path<HashMap<String, String>>,
+    request: Request,
+    next: Next,
+) -> Result<Response> {
+    forward_when_settled(&host, &parameters, request, next, true).await
+}
+
+async fn forward_when_settled(
+    host: &Host,
+    parameters: &HashMap<String, String>,
+    request: Request,
+    next: Next,
+    takes_waiting: bool,
+) -> Result<Response> {
     let Some(membership) = &host.membership else {
         return Ok(next.run(request).await);
     };
@@ -89,7 +109,7 @@ pub(crate) async fn forward_to_running(
             Ok(moved @ Location::At(_)) if was_forwarded => return Err(moved.describe(which)),
             Ok(Location::At(remote)) => match membership.peers.connect(remote.addr).await {
                 Ok(connection) => return connection.send(request).await,
-                Err(e) if is_restarting(&host, &remote).await => {
+                Err(e) if is_restarting(host, &remote).await => {
                     until = Instant::now() + FAILOVER_WAIT;
                     tokio::time::sleep(RESTART_POLL).await;
                     e
@@ -99,7 +119,15 @@ pub(crate) async fn forward_to_running(
                     e
                 }
             },
-            Ok(pending @ Location::Pending(_)) => pending.describe(which),
+            Ok(pending @ Location::Pending(_)) => {
+                let id = host.sandboxes.find(which).ok().map(|sandbox| sandbox.id);
+                let id = id.filter(|id| takes_waiting && membership.find_wait(*id).is_some());
+                // The work keeps this host from starting the sandbox, and from passing it on.
+                if let Some(_work) = id.and_then(|id| membership.begin_work(id)) {
+                    return Ok(next.run(request).await);
+                }
+                pending.describe(which)
+            }
             Ok(stranded @ Location::Stranded(_)) => return Err(stranded.describe(which)),
             Err(e) => e,
         };

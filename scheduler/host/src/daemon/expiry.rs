@@ -204,7 +204,11 @@ async fn expire_sandbox(host: &Host, expired: &Sighting) -> Result<(), String> {
     };
     match done {
         Ok(()) => {
-            let message = format!("the time to live of sandbox {name} has ended");
+            let result = match lifetime.on_expiry {
+                OnExpiry::Sleep => "it sleeps",
+                OnExpiry::Remove => "it is deleted",
+            };
+            let message = format!("the time to live of sandbox {name} has ended, so {result}");
             note(NewEvent::new("sandbox.timed_out", message));
             Ok(())
         }

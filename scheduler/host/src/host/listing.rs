@@ -30,7 +30,8 @@ pub(crate) async fn list_everywhere(host: &Host, team: Option<&str>) -> Result<V
     }
     let mut all = host.sandboxes.describe_all();
     all.retain(|sandbox| is_visible(team, &sandbox.name));
-    let elsewhere = ask_other_hosts(host, &SandboxRange::default()).await?;
+    let mut elsewhere = ask_other_hosts(host, &SandboxRange::default()).await?;
+    elsewhere.extend(list_waiting_here(host));
     Ok(prefer_living(all, elsewhere))
 }
 
@@ -38,7 +39,8 @@ pub(crate) async fn list_everywhere(host: &Host, team: Option<&str>) -> Result<V
 pub(crate) async fn list_living_everywhere(host: &Host) -> Result<Vec<SandboxInfo>> {
     let all = SandboxRange::default();
     let mut living = list_living_here(host, &all).await?;
-    living.extend(ask_other_hosts(host, &all).await?);
+    let elsewhere = ask_other_hosts(host, &all).await?.into_iter();
+    living.extend(elsewhere.filter(|sandbox| sandbox.state != SandboxState::Dead));
     Ok(living)
 }
 
@@ -74,15 +76,37 @@ pub(crate) async fn list_page(
         until: Some(last.id),
         limit: None,
     };
-    let elsewhere = ask_other_hosts(host, &covered).await?;
+    let mut elsewhere = ask_other_hosts(host, &covered).await?;
+    elsewhere.extend(list_waiting_here(host));
     Ok(prefer_living(page, elsewhere))
 }
 
-/// Lists the sandboxes of a range that are not dead on this host, for another host.
-pub(crate) async fn list_living_here(
-    host: &Host,
-    range: &SandboxRange,
-) -> Result<Vec<SandboxInfo>> {
+/// Lists the sandboxes of a range that live here or wait here for memory, for another host.
+pub(crate) async fn list_held_here(host: &Host, range: &SandboxRange) -> Result<Vec<SandboxInfo>> {
+    let mut held = list_living_here(host, range).await?;
+    let is_in_range = select_range(host, range).await?;
+    let waiting = list_waiting_here(host).into_iter();
+    held.extend(waiting.filter(|sandbox| is_in_range(sandbox.id)));
+    Ok(held)
+}
+
+/// Lists the sandboxes that are assigned to this host and lack memory. They are dead and stranded.
+fn list_waiting_here(host: &Host) -> Vec<SandboxInfo> {
+    let Some(membership) = &host.membership else {
+        return Vec::new();
+    };
+    let describe = |id: SandboxId| {
+        let (wait, sandbox) = (membership.find_wait(id)?, host.sandboxes.get(id)?);
+        let mut info = host.sandboxes.describe(&sandbox);
+        info.stranded = Some(wait.describe());
+        (info.state == SandboxState::Dead).then_some(info)
+    };
+    let waits = membership.moves.list_waits();
+    waits.into_keys().filter_map(describe).collect()
+}
+
+/// Lists the sandboxes of a range that are not dead on this host.
+async fn list_living_here(host: &Host, range: &SandboxRange) -> Result<Vec<SandboxInfo>> {
     let is_in_range = select_range(host, range).await?;
     let mut living = host.sandboxes.list_living();
     living.retain(|sandbox| is_in_range(sandbox.id));
@@ -106,7 +130,7 @@ async fn select_range(
     })
 }
 
-/// Lists the living sandboxes of all other hosts.
+/// Lists the sandboxes that live on all other hosts, or wait there for memory.
 async fn ask_other_hosts(host: &Host, range: &SandboxRange) -> Result<Vec<SandboxInfo>> {
     let Some(membership) = &host.membership else {
         return Ok(Vec::new());
@@ -125,7 +149,7 @@ async fn ask_other_hosts(host: &Host, range: &SandboxRange) -> Result<Vec<Sandbo
         }
     }
     // A host of an older release lists all sandboxes that it knows.
-    living.retain(|sandbox| sandbox.state != SandboxState::Dead);
+    living.retain(|sandbox| sandbox.state != SandboxState::Dead || sandbox.stranded.is_some());
     if !silent.is_empty() {
         let assigned = list_assigned(host, range, &silent, &living).await?;
         living.extend(assigned);
@@ -207,10 +231,13 @@ async fn describe_if_assigned(
     }))
 }
 
-/// Replaces the description of each sandbox that lives elsewhere with that of its host.
-fn prefer_living(known: Vec<SandboxInfo>, elsewhere: Vec<SandboxInfo>) -> Vec<SandboxInfo> {
+/// Replaces the description of each sandbox that lives elsewhere or waits with that of its host.
+fn prefer_living(known: Vec<SandboxInfo>, mut elsewhere: Vec<SandboxInfo>) -> Vec<SandboxInfo> {
+    // A host may report the wait of a sandbox that another host has just started. The last counts.
+    elsewhere.sort_by_key(|sandbox| sandbox.state != SandboxState::Dead);
     let mut elsewhere: HashMap<_, _> = elsewhere.into_iter().map(|s| (s.id, s)).collect();
     let choose = |known: SandboxInfo| match elsewhere.remove(&known.id) {
+        Some(other) if other.state == SandboxState::Dead && known.state != other.state => known,
         // This host has just read these from the store. The other host may not know of a change.
         Some(living) => SandboxInfo {
             lifetime: known.lifetime,

@@ -179,11 +179,7 @@ impl Locator<'_> {
                 membership.request_renewal();
             }
             let text = match membership.moves.find_wait(id, assignment.version) {
-                Some(wait) => format!(
-                    "it waits until {} has {} MiB of memory free",
-                    if wait.is_bound { "its host" } else { "a host" },
-                    wait.demand.memory_bytes.div_ceil(1 << 20)
-                ),
+                Some(wait) => wait.describe(),
                 None => "this host is about to start it".into(),
             };
             return Ok(Some(Location::Pending(text)));
@@ -276,7 +272,7 @@ impl Locator<'_> {
     }
 
     /// Reads the newest turn of a sandbox that runs nowhere. Other hosts may have run it meanwhile.
-    async fn refresh_stopped(&self, sandbox: &Sandbox) -> Result<()> {
+    pub(crate) async fn refresh_stopped(&self, sandbox: &Sandbox) -> Result<()> {
         // If the state is locked, the task that locked it has newer information.
         let Some(mut state) = sandbox.try_lock_turn_state() else {
             return Ok(());

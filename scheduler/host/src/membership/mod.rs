@@ -213,6 +213,12 @@ impl Membership {
         self.assignments.lock().by_sandbox.get(&sandbox).cloned()
     }
 
+    /// Returns the wait of a sandbox that is assigned to this host and lacks memory.
+    pub(crate) fn find_wait(&self, sandbox: SandboxId) -> Option<moves::Wait> {
+        let version = self.find_assignment(sandbox)?.version;
+        self.moves.find_wait(sandbox, version)
+    }
+
     /// Returns the assignment under which a sandbox runs here, or a newer one. Asks the store if
     /// the list with that assignment has not come yet.
     pub(crate) async fn load_assignment(

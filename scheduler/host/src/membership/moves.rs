@@ -39,6 +39,17 @@ pub(crate) struct Wait {
     pub(crate) is_bound: bool,
 }
 
+impl Wait {
+    /// Tells people why the sandbox runs nowhere.
+    pub(crate) fn describe(&self) -> String {
+        format!(
+            "it waits until {} has {} MiB of memory free",
+            if self.is_bound { "its host" } else { "a host" },
+            self.demand.memory_bytes.div_ceil(1 << 20)
+        )
+    }
+}
+
 impl Moves {
     pub(crate) fn note_wait(&self, id: SandboxId, wait: Wait) {
         self.waits.lock().insert(id, wait);

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tidepool_proto::api::OnExpiry;
 use tidepool_proto::teams::strip_team;
 use tidepool_proto::{Epoch, ErrorKind, ErrorReason};
 use tidepool_runtime::{InitClient, SandboxError};
@@ -145,6 +146,7 @@ impl Sandbox {
         let cause = self.public.lock().life.describe_end(copy.epoch, since_ms);
         let cause = cause.or_else(|| copy.instance.explain_end());
         let detail = cause.map(|why| format!(" ({why})")).unwrap_or_default();
+        let on_expiry = self.lifetime().map(|lifetime| lifetime.on_expiry);
         let why = match reason {
             ErrorReason::RolledBack => {
                 // Clients repeat a command after `Unavailable`, which would undo the rollback.
@@ -156,8 +158,13 @@ impl Sandbox {
                  `tidepool sandbox show {name}` tells whether its last checkpoint was restored{}",
                 self.advise_more_memory()
             ),
+            _ if on_expiry == Some(OnExpiry::Remove) => format!(
+                "{name} ended while the command ran{detail}; if its time to live has ended, it is \
+                 deleted with its checkpoints, since commands do not renew that time"
+            ),
             _ => format!(
-                "{name} ended while the command ran{detail}; its last checkpoint can be restored"
+                "{name} ended while the command ran{detail}; its last checkpoint can be restored \
+                 unless the sandbox was deleted"
             ),
         };
         HostError::unavailable(reason, why)

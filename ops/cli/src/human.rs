@@ -84,7 +84,8 @@ pub(crate) fn advise_more_memory(sandbox: &SandboxInfo) -> String {
             escape(&sandbox.name),
             bytes.div_ceil(1 << 19)
         ),
-        None => "see --memory of `tidepool sandbox create`".into(),
+        None if sandbox.services.is_empty() => "see --memory of `tidepool sandbox create`".into(),
+        None => "see the service's `mem_limit`, else --memory of `tidepool sandbox create`".into(),
     }
 }
 

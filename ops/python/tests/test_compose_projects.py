@@ -21,10 +21,21 @@ services:
   db:
     image: own
     build: {{context: db, network: none}}
-    volumes: [state:/state, ./data/new:/out]
-  extra: {{image: {IMAGE}, profiles: [more], environment: [WHO]}}
+    volumes: [state:/state, ./link/new:/out]
+  extra:
+    image: {IMAGE}
+    profiles: [more]
+    environment: [WHO]
+    depends_on: {{broken: {{condition: service_completed_successfully, required: false}}}}
+  broken: {{image: {IMAGE}, profiles: [more], command: sh -c 'echo no luck; exit 3'}}
+  looping:
+    image: {IMAGE}
+    profiles: [more]
+    command: sh -c 'mkdir /first && exit 1; mkdir /second; exec sleep 999'
+    restart: always
+    healthcheck: {{test: test -d /second, retries: 999}}
 volumes: {{state: }}
-secrets: {{token: {{environment: WHO}}, key: {{file: data/old}}}}
+secrets: {{token: {{environment: WHO}}, key: {{file: link/old}}}}
 """
 DOCKERFILE = f"""FROM {IMAGE}
 HEALTHCHECK --interval=1m CMD test -s /state/ready
@@ -38,6 +49,7 @@ def write_project(directory: Path) -> None:
     for name, text in (files | {"who.env": "WHO='$ann'"}).items():
         (directory / name).parent.mkdir(exist_ok=True)
         (directory / name).write_text(text)
+    (directory / "link").symlink_to("data")
 
 
 def test_client_builds_copies_and_waits_for_the_check_of_an_image(
@@ -59,6 +71,9 @@ def test_command_line_takes_profiles_and_env_files(client: Client, tmp_path: Pat
     env = {"PATH": os.environ["PATH"]}
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, check=False)
     assert done.returncode == 0, done.stderr
+    assert b"data/new does not exist, so its bind is an empty directory" in done.stderr
+    assert b'service broken has ended with code 3; its last output: "no luck"' in done.stderr
+    assert b"service looping has failed and restarts" in done.stderr
     with client.get(json.loads(done.stdout)["id"]) as sandbox:
         assert sandbox.exec(CHECK, timeout=60).text == "yes\nwritten\nold\nold\n$ann"
         assert sandbox.exec("printenv WHO", service="extra").text == "$ann\n"

@@ -1,12 +1,13 @@
 """Packs the files and directories that the services of a project bind. `client.py` calls it.
 
-The rules are those of `ops/cli/src/commands/compose/copies.rs`.
+The rules are those of `copies.rs` and `links.rs` in `ops/cli/src/commands/compose`.
 """
 
 import io
 import logging
 import tarfile
 from base64 import b64encode
+from copy import deepcopy
 from pathlib import Path
 
 from .errors import InvalidError
@@ -24,16 +25,41 @@ log = logging.getLogger("tidepool")
 def build_group(project: Project) -> Json:
     """Returns the group of a creation, with the provided images and with the copies."""
     archives: dict[str, Json] = {}
-    limit = MAX_BYTES
-    for copy in project.copies:
+    group, limit = deepcopy(project.group), MAX_BYTES
+    for copy in join_linked_copies(group, deepcopy(project.copies)):
         packed = pack_copy(Path(copy["path"]), copy["mounted"], limit)
         archives[copy["volume"]] = {"archive": b64encode(packed).decode()}
         limit -= len(packed)
-    services, volumes = project.group["services"], project.group.get("volumes", [])
-    return project.group | {
+    services, volumes = group["services"], group.get("volumes", [])
+    return group | {
         "services": [one | {"image": project.provided[one["name"]]} for one in services],
         "volumes": [one | archives.get(one["name"], {}) for one in volumes],
     }
+
+
+def join_linked_copies(group: Json, copies: list[Json]) -> list[Json]:
+    """Returns the copies that lie in no other copy, and leads the mounts of the rest into these."""
+    kept: list[tuple[Path, Json]] = []
+    resolved = [(Path(copy["path"]).resolve(), copy) for copy in copies]
+    for real, copy in sorted(resolved, key=lambda pair: pair[0]):
+        if kept and real.is_relative_to(kept[-1][0]):
+            top, outer = kept[-1]
+            move_into(outer, real.relative_to(top), copy, group)
+        else:
+            kept.append((real, copy))
+    return [copy for _, copy in kept]
+
+
+def move_into(outer: Json, below: Path, inner: Json, group: Json) -> None:
+    for path, must_exist in inner["mounted"].items():
+        moved = path.replace(inner["path"], str(outer["path"] / below), 1)
+        outer["mounted"][moved] = must_exist or outer["mounted"].get(moved, False)
+    for service in group["services"]:
+        for mount in service.get("mounts", []):
+            if mount["volume"] == inner["volume"]:
+                mount["volume"] = outer["volume"]
+                mount["subpath"] = mount["subpath"].replace(ENTRY, str(ENTRY / below), 1)
+    group["volumes"] = [one for one in group["volumes"] if one["name"] != inner["volume"]]
 
 
 def list_missing(top: Path, mounted: dict[str, bool]) -> list[Path]:
@@ -45,6 +71,7 @@ def list_missing(top: Path, mounted: dict[str, bool]) -> list[Path]:
         if not path.exists():
             if must_exist:
                 raise InvalidError(f"{path} does not exist")
+            log.warning("%s does not exist, so its bind is an empty directory", path)
             missing.update(part for part in [below, *below.parents] if not (top / part).exists())
         elif path.resolve() != top.resolve() / below:
             raise InvalidError(f"{path} is bound too, and leads through a link; bind its target")

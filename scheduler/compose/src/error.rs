@@ -35,8 +35,8 @@ impl fmt::Display for ComposeError {
             Self::Invalid(text) => f.write_str(text),
             Self::Unsupported(keys) => write!(
                 f,
-                "Tidepool does not support {:.4000} of Compose; remove that, or run Docker \
-                 Compose itself in a microVM (--isolation vm)",
+                "Tidepool does not support {:.4000} of Compose; remove that, or create a microVM \
+                 from an image with Docker, and run Docker Compose in it",
                 keys.join(", ")
             ),
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidepool_compose::{Content, Limits, Restart};
 
-use crate::{read_service, read_text, write_service};
+use crate::{read_service, read_text, read_with, write_service};
 
 #[test]
 fn command_as_text_is_split_without_a_shell() {
@@ -116,4 +116,16 @@ fn keys_without_effect_and_unset_variables_are_named() {
     assert_eq!(project.ignored, ["services.a.ports"]);
     assert_eq!(project.warnings.len(), 2);
     assert!(project.warnings[0].contains("WHO is not set"));
+}
+
+#[test]
+fn unknown_profile_and_name_of_a_volume_get_a_warning() {
+    let text = write_service("profiles: [known], volumes: ['v:/v']") + "volumes: {v: {name: n}}";
+    let project = read_with(&[("compose.yaml", &text)], |input| {
+        input.profiles = ["known", "*", "typo"].map(String::from).into();
+    });
+    let warnings = project.unwrap().warnings;
+    assert_eq!(warnings.len(), 2, "{warnings:?}");
+    assert_eq!(warnings[0], "no service has the profile typo");
+    assert!(warnings[1].starts_with("volumes.v.name is no volume of"));
 }

@@ -5,7 +5,7 @@
 
 use crate::sys;
 use std::ffi::OsString;
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
@@ -39,7 +39,15 @@ pub(crate) fn supervise(arguments: &[OsString]) -> ExitCode {
             pause = MIN_PAUSE;
         }
         let is_done = retries.is_some_and(|left| left == 0 || code == 0);
-        if is_stopped || is_done || is_stopped_within(pause, &signals) {
+        if is_stopped || is_done {
+            return ExitCode::from(code);
+        }
+        if code != 0 {
+            // `tidepool sandbox create` looks for the start of this line.
+            let note = format!("tidepool: restarting the program, which ended with code {code}\n");
+            let _ = io::stderr().write_all(note.as_bytes());
+        }
+        if is_stopped_within(pause, &signals) {
             return ExitCode::from(code);
         }
         retries = retries.map(|left| left - 1);

@@ -23,6 +23,7 @@ use crate::commands::image_pull::create_with_login;
 use crate::commands::lifetime::{RenewArgs, renew_sandbox, warn_of_deletion};
 use crate::commands::resize::{self, ResizeArgs, resize_sandbox};
 use crate::commands::sandbox_text::{describe, describe_list};
+use crate::commands::service::warn_about_failed_services;
 use crate::commands::volume::{parse_image_mount, parse_volume};
 use crate::commands::{name_state_or_sleep, warn_about_gaps, warn_about_unrecognized_requests};
 use crate::failure::{Failure, kind_name};
@@ -459,6 +460,9 @@ async fn create_sandbox(args: CreateArgs, client: &Client, ui: Ui) -> Result<(),
     }
     let info = create_with_login(&request, client, ui).await?;
     warn_about_gaps(&info, ui);
+    if has_project {
+        warn_about_failed_services(&info.id.to_string(), client, ui).await;
+    }
     ui.print_result(&info, || {
         format!(
             "created {} ({}) from {}: {}",

@@ -20,6 +20,11 @@ Examples:
   tidepool exec shop --service db -- ls /var/lib/postgresql
   tidepool logs shop --service db";
 
+/// Init writes this into the output of a failed program that it starts again.
+const RESTART_NOTE: &str = "tidepool: restarting the program";
+/// A warning shows so many lines of a program's output.
+const SHOWN_LINES: usize = 5;
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServiceCommand {
     /// List the services of a running group, and whether their programs run
@@ -56,6 +61,26 @@ pub(crate) async fn run(command: ServiceCommand, client: &Client, ui: Ui) -> Res
     ui.print_result(&status, || {
         human::escape(&format!("{}: {}", status.name, describe_state(&status)))
     })
+}
+
+/// A creation does not wait for a service that has no health check, so it may have failed unseen.
+pub(super) async fn warn_about_failed_services(sandbox: &str, client: &Client, ui: Ui) {
+    // The sandbox exists, also if this request fails.
+    let services = client.ask(&calls::list_services(sandbox)).await;
+    for status in services.unwrap_or_default() {
+        let fate = match status.exit.map(|exit| exit.shell_code()) {
+            Some(code @ 1..) => format!("has ended with code {code}"),
+            None if status.output.contains(RESTART_NOTE) => "has failed and restarts".into(),
+            _ => continue,
+        };
+        let mut text = format!("service {} {fate}", human::escape(&status.name));
+        let lines = Vec::from_iter(status.output.trim().lines());
+        if !lines.is_empty() {
+            let last = lines[lines.len().saturating_sub(SHOWN_LINES)..].join("\n");
+            text += &format!("; its last output: {last:?}");
+        }
+        ui.warn(&text);
+    }
 }
 
 fn describe_state(status: &ServiceStatus) -> String {

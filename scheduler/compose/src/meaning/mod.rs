@@ -61,7 +61,11 @@ pub(crate) fn interpret_project(
     let defined = root.take_named("services")?;
     root.finish(&keys::PROJECT)?;
     let profiles = list_profiles(input, &document.variables);
-    let (enabled, disabled) = select_services(defined, &profiles, &document.order)?;
+    let mut unknown = BTreeSet::from_iter(input.profiles.iter().map(String::as_str));
+    unknown.remove("*");
+    let (enabled, disabled) = select_services(defined, &profiles, &mut unknown, &document.order)?;
+    let describe = |name: &str| format!("no service has the profile {name:.80}");
+    (findings.borrow_mut().warnings).extend(unknown.into_iter().map(describe));
     let (mut services, mut relations) = (Vec::new(), Vec::new());
     for (name, section) in enabled {
         let (service, related) = read_service(name, section, &mut around)?;
@@ -106,15 +110,18 @@ fn list_profiles<'a>(input: &'a Input, variables: &'a Variables) -> BTreeSet<&'a
 
 type NamedSections<'a> = Vec<(String, Section<'a>)>;
 
-/// Returns the enabled services in the order of the files, and the names of the others.
+/// Returns the enabled services in the order of the files, and the names of the others. Takes the
+/// profiles of all services out of `unknown`.
 fn select_services<'a>(
     defined: NamedSections<'a>,
     profiles: &BTreeSet<&str>,
+    unknown: &mut BTreeSet<&str>,
     order: &[String],
 ) -> Result<(NamedSections<'a>, BTreeSet<String>)> {
     let (mut enabled, mut disabled) = (Vec::new(), BTreeSet::new());
     for (name, mut section) in defined {
         let own = section.take_texts("profiles")?;
+        unknown.retain(|profile| own.iter().all(|name| name != profile));
         let is_chosen = |name: &String| profiles.contains("*") || profiles.contains(name.as_str());
         if (own.is_empty() || own.iter().any(is_chosen)) && !limits::is_scaled_to_zero(&section) {
             enabled.push((name, section));

@@ -153,6 +153,11 @@ impl<'a> Volumes<'a> {
                     if !options.is_empty() {
                         keys.refuse("driver_opts");
                     }
+                    if name.is_some() {
+                        let text =
+                            "is no volume of `tidepool volume`: its files end with the sandbox";
+                        keys.warn("name", text);
+                    }
                     let first = name.map(|name| self.by_name.entry(name).or_insert(key.into()));
                     let volume = first.map_or(key.into(), |first| first.clone());
                     self.contents.insert(volume.clone(), Content::OfImage);

@@ -62,7 +62,11 @@ impl Packer {
                 }
                 Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
                 Err(_) if *must_exist => return refuse("does not exist"),
-                Err(_) => missing.extend(below.ancestors().filter(|p| !top.join(p).exists())),
+                Err(_) => {
+                    let text = format!("{path} does not exist, so its bind is an empty directory");
+                    self.ui.warn(&human::escape(&text));
+                    missing.extend(below.ancestors().filter(|p| !top.join(p).exists()));
+                }
             }
         }
         if top.exists() {

@@ -4,6 +4,7 @@
 
 mod copies;
 mod files;
+mod links;
 
 use std::path::PathBuf;
 
@@ -69,7 +70,8 @@ pub(super) async fn prepare_group(
         }
         group.default_service = Some(name);
     }
-    copies::add_copies(&mut group, &project.copies, ui)?;
+    let joined = links::join_linked_copies(&mut group, &project.copies);
+    copies::add_copies(&mut group, &joined, ui)?;
     for image in project.images {
         let users = image.services.clone();
         let provided = provide_image(image, request, client, ui).await?;

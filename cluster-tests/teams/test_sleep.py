@@ -12,6 +12,7 @@ import httpx
 import pytest
 from e2b import Sandbox
 from hosts import wait_until
+from sandbox_pids import list_sandbox_pids
 
 from conftest import BINARIES, COUNT, COUNTER, refused
 
@@ -23,9 +24,12 @@ def is_asleep(host, name):
 def test_sleeper_costs_nothing_and_wakes_once_with_its_memory(hosts, operator):
     sandbox = operator("sandbox create web root")["id"]
     hosts[0].exec("web", COUNTER)
+    assert list_sandbox_pids([sandbox])
     hosts[1].cli("sandbox sleep web")
     operator("turn list web")
-    assert all(is_asleep(host, "web") and not host.list_pids() for host in hosts)
+    assert all(is_asleep(host, "web") for host in hosts)
+    # A host may have the processes of a spare container, after the creations of an earlier test.
+    assert not list_sandbox_pids([sandbox])
     wait_until("no mount is left", lambda: sandbox not in Path("/proc/mounts").read_text())
     count = f"flock /root sh -c '{COUNT}'"
     with ThreadPoolExecutor(4) as pool:

@@ -67,7 +67,9 @@ def describe():
         except (FileNotFoundError, ProcessLookupError):
             continue
         state, parent, group, session = rest.split()[:4]
-        if "bash" not in name and "cat" not in name:
+        # The test's own commands come and go, each with a parent process.
+        is_other_parent = name.endswith("(init") and int(pid) not in (1, os.getppid())
+        if "bash" not in name and "cat" not in name and not is_other_parent:
             processes[pid] = (state == "Z", state == "T", parent, group, session)
     return processes
 

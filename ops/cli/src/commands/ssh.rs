@@ -58,7 +58,8 @@ pub(crate) struct SshArgs {
     /// Further option of ssh, as in ssh_config; repeatable
     #[arg(short = 'o', long, value_name = "KEY=VALUE")]
     option: Vec<String>,
-    /// Sandbox name or id, as [USER@]SANDBOX[+SERVICE]
+    // No doc comment, in which rustdoc would take the brackets for links.
+    #[arg(help = "Sandbox name or id, as [USER@]SANDBOX[+SERVICE]")]
     #[arg(value_name = "SANDBOX", required_unless_present = "config")]
     destination: Option<String>,
     /// Command for the user's shell [default: an interactive shell]

@@ -91,7 +91,8 @@ fn lost_host_is_a_condition_everywhere_and_a_follower_sees_the_failover_without_
     wait_until("the metrics tell", || {
         get(survivor, "/metrics").contains(r#"{kind="host_lost",severity="critical"} 1"#)
     });
-    assert_eq!(run(survivor, "status").code, 0);
+    // A shard that the failover did not need may still be electing its leader.
+    wait_until("the store is ready", || run(survivor, "status").code == 0);
     assert_eq!(run(survivor, "status --fail-on critical").code, 1);
     assert!(is_ready(survivor));
 

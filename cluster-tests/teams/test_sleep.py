@@ -21,15 +21,22 @@ def is_asleep(host, name):
     return "asleep_since_ms" in host.cli("sandbox show", name)
 
 
+def is_alive(pid):
+    try:
+        return "State:\tZ" not in Path(f"/proc/{pid}/status").read_text()
+    except OSError:
+        return False
+
+
 def test_sleeper_costs_nothing_and_wakes_once_with_its_memory(hosts, operator):
     sandbox = operator("sandbox create web root")["id"]
     hosts[0].exec("web", COUNTER)
-    assert list_sandbox_pids([sandbox])
+    assert any(map(is_alive, list_sandbox_pids([sandbox])))
     hosts[1].cli("sandbox sleep web")
     operator("turn list web")
     assert all(is_asleep(host, "web") for host in hosts)
-    # A host may have the processes of a spare container, after the creations of an earlier test.
-    assert not list_sandbox_pids([sandbox])
+    # The ended init stays as a zombie until the machine's first process reaps it.
+    assert not any(map(is_alive, list_sandbox_pids([sandbox])))
     wait_until("no mount is left", lambda: sandbox not in Path("/proc/mounts").read_text())
     count = f"flock /root sh -c '{COUNT}'"
     with ThreadPoolExecutor(4) as pool:

@@ -148,6 +148,13 @@ def wait_until_whole(hosts: list[Host]) -> None:
         wait_until("each host is active and has all data", is_whole)
 
 
+def stop_daemons(hosts: list[Host]) -> None:
+    for host in hosts:
+        host.daemon.terminate()
+    for host in hosts:
+        host.daemon.wait()
+
+
 def end_hosts(hosts: list[Host], directory: Path) -> None:
     try:
         for host in hosts:
@@ -156,11 +163,17 @@ def end_hosts(hosts: list[Host], directory: Path) -> None:
             host.remove_sandboxes()
         running = "*/state/run/sandboxes/*"
         wait_until("no instance is left", lambda: not any(directory.glob(running)))
+        stop_daemons(hosts)
+        # A trial of microVMs may have started another guest meanwhile. The next daemon removes it.
+        if any(directory.glob(running)):
+            for host in hosts:
+                host.spawn()
+            for host in hosts:
+                host.wait_until_ready()
+            wait_until("no guest of a trial is left", lambda: not any(directory.glob(running)))
     finally:
+        stop_daemons(hosts)
         for host in hosts:
-            host.daemon.terminate()
-        for host in hosts:
-            host.daemon.wait()
             lines = (host.directory / "log").read_text().splitlines(keepends=True)
             sys.stderr.writelines(
                 [line for line in lines if "ERROR" in line or "panic" in line][-9:]

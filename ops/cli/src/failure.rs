@@ -26,7 +26,7 @@ pub(crate) enum Cause {
 pub(crate) struct Failure {
     pub(crate) cause: Cause,
     pub(crate) message: String,
-    /// What became of the sandbox or its host, if the daemon has said so.
+    /// The reason that the daemon has given for the error, if any.
     pub(crate) reason: Option<ErrorReason>,
     /// Next steps for the user, one sentence each.
     pub(crate) hints: Vec<String>,

@@ -1,4 +1,4 @@
-//! What turns did: the files that they changed, as pages or as a patch, and their commands' output.
+//! These types describe the files that turns changed, as pages or as a patch, and their output.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};

@@ -131,8 +131,8 @@ async fn serve(destination: &str, client: &Client, ui: Ui) -> Result<(), Failure
     })
 }
 
-/// The server's key is new for each connection. A check of it is needless, since `ssh` itself starts
-/// the server.
+/// The server's key is new for each connection. A check of it is needless, since `ssh` itself
+/// starts the server.
 fn list_settings(program: &str, proxy_options: &[String]) -> [(&'static str, String); 5] {
     let words = std::iter::once(program).chain(proxy_options.iter().map(String::as_str));
     let proxy = Vec::from_iter(words.map(shell_quote)).join(" ");
@@ -147,7 +147,7 @@ fn list_settings(program: &str, proxy_options: &[String]) -> [(&'static str, Str
     ]
 }
 
-/// Of two values for a setting, `ssh` takes the first. So the user's own come first.
+/// The user's own settings come first, because `ssh` takes the first value of a setting.
 fn build_arguments(
     args: &SshArgs,
     destination: &str,

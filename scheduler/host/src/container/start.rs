@@ -209,7 +209,8 @@ impl<'a> Starter<'a> {
         Ok((layers, image))
     }
 
-    /// Registers a container with the inspector. A member of a group is watched on the files of all.
+    /// Registers a container with the inspector. For a member of a group, the inspector watches
+    /// the files of all members.
     pub(super) fn observe_container(&self, created: &Created) -> Result<ObservedContainer> {
         let (inspector, launch) = (self.host.inspector.clone(), self.launch);
         let slot = inspector.register(&Target {

@@ -75,8 +75,8 @@ impl Sandbox {
         }
     }
 
-    /// Notes that the instances from the one in epoch `from` to the one in `to` lose nothing between
-    /// them. The state is locked from before the first one is frozen until the last one runs.
+    /// Notes that nothing is lost between the instances of the epochs `from` to `to`. The state is
+    /// locked from before the first instance is frozen until the last instance runs.
     pub(crate) fn join_epochs(&self, from: Epoch, to: Epoch) {
         let joined = &mut self.public.lock().joined_epochs;
         let earlier = joined.as_ref().filter(|earlier| earlier.contains(&from));

@@ -33,7 +33,7 @@ pub(super) struct GroupCapturer {
     pub(super) members: Vec<ContainerCapturer>,
     /// The process images of the last checkpoint. Without them, all members are dumped.
     pub(super) committed: Option<GroupImages>,
-    /// Those of the capture that awaits its commit.
+    /// The process images of the capture that awaits its commit.
     pub(super) pending: Option<GroupImages>,
 }
 

@@ -156,6 +156,20 @@ fn main_threads_sleep_on_and_signal_during_a_dump_ends_their_calls() {
     wait_until("the calls have ended", || host.processes(&id).len() == 1);
 }
 
+#[test]
+fn timed_wait_goes_on_in_a_process_that_has_reserved_its_low_addresses() {
+    let host = TestHost::new();
+    let id = create_box(&host);
+    let statement = "assert c.mmap(0x10000, 0x3f0000, 0, 0x100022, -1, 0) == 0x10000\n\
+        c.epoll_wait(c.epoll_create(1), ctypes.create_string_buffer(16), 1, 7200000)";
+    start_blocked(&host, &id, statement, &["232"]);
+    stop_in_all_ways(&host);
+    host.cli(["restore", "box", "--force"]).json();
+    host.exec("box", "true");
+    assert_eq!(host.processes(&id).len(), 2);
+    assert!(!host.log().contains("cannot continue"), "{}", host.log());
+}
+
 fn assert_32_bit_calls_are_reported(host: &TestHost) {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("a.c"), include_str!("narrow_calls.c")).unwrap();

@@ -101,7 +101,7 @@ impl StoppedProcess {
                 Err(e) => return Err(e),
             }
         }
-        Err(io::Error::other("its lowest addresses are in use"))
+        Err(io::Error::other("it uses all addresses for the stub"))
     }
 
     /// An interrupted `recvmmsg` leaves the interruption as an error for the next call.

@@ -5,8 +5,16 @@
 use super::call::{Call, INSTRUCTION_BYTES};
 use std::time::Duration;
 
-/// The places for the stub's page, in order. Linkers put programs above them.
-pub(super) const ADDRESSES: [u64; 3] = [0x1d_e000, 0x17_e000, 0x7_e000];
+/// The places for the stub's page, in order. Linkers put programs above the first three. The others
+/// serve programs that reserve the low addresses, as Chromium does with the first 4 GiB.
+pub(super) const ADDRESSES: [u64; 6] = [
+    0x1d_e000,
+    0x17_e000,
+    0x7_e000,
+    0x1_001d_e000,
+    0x5500_001d_e000,
+    0x6fff_001d_e000,
+];
 /// The bytes below the stack pointer that a function may use.
 const RED_ZONE: u64 = 128;
 pub(super) const HEADER_WORDS: usize = 11;

@@ -23,6 +23,8 @@ import tempfile
 import time
 from pathlib import Path
 
+from lib.launcher import Daemon, read_log_end, remove_directory, unmount_below
+
 OPS = Path(__file__).resolve().parent
 CACHE = Path(os.environ.get("TIDEPOOL_CACHE") or Path.home() / ".cache/tidepool")
 UNPACK = "tar -x --no-same-owner -C / -f -"
@@ -53,8 +55,8 @@ def leftovers():
 class Host:
     """A host daemon with a state directory of its own, and the command line program that talks to it."""
 
-    def __init__(self, binaries, state, log, options=(), launcher=()):
-        self.binaries, self.state, self.log, self.options = Path(binaries), Path(state), log, list(options)
+    def __init__(self, binaries, state, options=(), launcher=()):
+        self.binaries, self.state, self.log, self.options = Path(binaries), Path(state), Path(state) / "host.log", list(options)
         # A command that starts the daemon somewhere else, such as in a network namespace.
         self.launcher = list(launcher)
         self.socket = self.state / "api.sock"
@@ -67,36 +69,20 @@ class Host:
     def start(self):
         command = [*self.launcher, str(self.binaries / "tidepool-host"), "--state-dir", str(self.state), "--socket", str(self.socket),
                    "--dump-dir", str(self.dumps), *self.options]
-        self.daemon = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=self.log, stderr=self.log, env=self.env,
-                                       start_new_session=True)
-        until = time.monotonic() + 60
-        while time.monotonic() < until:
-            if self.daemon.poll() is not None:
-                raise Failure(f"the host daemon ended at once with {self.daemon.returncode}; the end of its log:\n{self.read_log_tail()}")
-            done = self.call("status", check=False)
-            if done.returncode == 0 and json.loads(done.stdout)["store"]["ready"]:
-                return
-            time.sleep(0.05)
-        raise Failure(f"the host daemon does not get ready within a minute; the end of its log:\n{self.read_log_tail()}")
+        self.daemon = Daemon(command, self.log, self.env)
+        self.daemon.wait_until_ready(self.is_ready)
 
-    def read_log_tail(self):
-        self.log.flush()
-        lines = Path(self.log.name).read_text(errors="replace").splitlines()
-        return "\n".join(lines[-15:])
+    def is_ready(self):
+        done = self.call("status", check=False)
+        return done.returncode == 0 and json.loads(done.stdout)["store"]["ready"]
 
     def kill(self):
-        if self.daemon is not None and self.daemon.poll() is None:
-            self.daemon.send_signal(signal.SIGKILL)
-            self.daemon.wait()
+        if self.daemon:
+            self.daemon.crash()
 
     def stop(self):
-        """Ends the daemon by SIGTERM, or by SIGKILL after 30 s. Sandboxes may keep running."""
-        if self.daemon is not None and self.daemon.poll() is None:
-            self.daemon.terminate()
-            try:
-                self.daemon.wait(30)
-            except subprocess.TimeoutExpired:
-                self.kill()
+        if self.daemon:
+            self.daemon.stop(30)
 
     def argv(self, *args):
         return [str(self.binaries / "tidepool"), "--json", *args]
@@ -195,23 +181,12 @@ def is_zombie(pid):
         return True
 
 
-def unmount_below(directory):
-    for _ in range(5):
-        points = [line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines()]
-        points = [p for p in points if p == str(directory) or p.startswith(f"{directory}/")]
-        if not points:
-            return
-        for point in sorted(points, reverse=True):
-            subprocess.run(["umount", "-l", point], check=False, stderr=subprocess.DEVNULL)
-
-
 def delete_directory(state, sandbox):
     """Deletes all that the host keeps on disk of a sandbox."""
     path = state / "sandboxes" / sandbox
     if not path.is_dir():
         raise Failure(f"there is no directory of the sandbox at {path}")
-    unmount_below(path)
-    shutil.rmtree(path)
+    remove_directory(path)
 
 
 class Demo:
@@ -220,7 +195,7 @@ class Demo:
         self.random = random.Random(args.seed)
         self.out = sys.stderr if args.json else sys.stdout
         self.state = Path(tempfile.mkdtemp(prefix="tpdemo-", dir=CACHE))
-        self.host = Host(args.bin, self.state, open(self.state / "host.log", "wb"))
+        self.host = Host(args.bin, self.state)
         self.sandboxes = {}
         # A leftover belongs to this demo if its line contains one of these paths, ids or names.
         self.marks = {str(self.state), str(self.host.dumps)}
@@ -341,7 +316,7 @@ class Demo:
                 self.run_task(directory)
             except ERRORS as error:
                 failed.append(directory.name)
-                self.say(f"  FAILED: {type(error).__name__}: {error}\n  the end of the daemon's log:\n{self.host.read_log_tail()}")
+                self.say(f"  FAILED: {type(error).__name__}: {error}\n{read_log_end(self.host.log)}")
                 if self.host.daemon is None or self.host.daemon.poll() is not None:
                     self.host.start()
                 if directory.name in self.sandboxes:
@@ -393,7 +368,6 @@ class Demo:
                     path.rmdir()
                 except OSError:
                     pass  # gone already, or still in use by another sandbox
-        self.host.log.close()
         unmount_below(self.state)
         shutil.rmtree(self.host.dumps, ignore_errors=True)
         if self.args.keep:

@@ -19,7 +19,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from demo import CACHE, ERRORS, Failure, Host, kill_sandbox, leftovers, size, unmount_below
+from demo import CACHE, ERRORS, Failure, Host, kill_sandbox, leftovers, size
+from lib.launcher import read_log_end, unmount_below
 
 HOSTS = 3
 # The steps from death to answer, with their colours in the picture.
@@ -110,7 +111,7 @@ class Failover:
         if self.hosts:
             options += ["--join", self.hosts[0].call_json("host", "invite")["token"]]
         state = Path(tempfile.mkdtemp(prefix="tpdemo-", dir=CACHE))
-        host = Host(self.args.bin, state, open(state / "host.log", "wb"), options, launcher)
+        host = Host(self.args.bin, state, options, launcher)
         self.hosts.append(host)
         host.start()
 
@@ -220,7 +221,6 @@ class Failover:
         for sandbox in filter(None, {self.sandbox, *self.sandboxes}):
             kill_sandbox(sandbox)
         for host in self.hosts:
-            host.log.close()
             unmount_below(host.state)
             shutil.rmtree(host.dumps, ignore_errors=True)
             shutil.rmtree(host.state, ignore_errors=True)
@@ -248,7 +248,7 @@ def main():
         print("cleaning up", file=sys.stderr)
     except ERRORS as error:
         result = None
-        logs = "\n".join(host.read_log_tail() for host in failover.hosts)
+        logs = "\n".join(read_log_end(host.log) for host in failover.hosts)
         print(f"error: {error}\nthe ends of the daemons' logs:\n{logs}", file=sys.stderr)
     finally:
         failover.close()

@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from machine import BenchError, now_ms, run, wait_until
+from launcher import wait_until
+from machine import BenchError, now_ms, run
 from workload import BINARY, Heap
 
 

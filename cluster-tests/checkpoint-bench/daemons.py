@@ -2,14 +2,14 @@
 
 import itertools
 import shutil
-import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from api import Api
-from machine import BenchError, remove_directory, run, say, wait_until
+from launcher import Daemon, read_log_end, remove_directory, wait_until
+from machine import BenchError, run, say
 
 # The benchmark has a network of its own, so every port is free.
 PORTS = itertools.count(7440)
@@ -22,26 +22,15 @@ def choose_address() -> str:
 @contextmanager
 def run_daemon(log: Path, is_ready: Callable[[], bool], *argv: str | Path) -> Iterator[int]:
     """Yields the daemon's pid."""
-    with log.open("ab") as file:
-        # In its own session it outlives a Ctrl-C, and can still remove its sandboxes.
-        daemon = subprocess.Popen(
-            argv, stdin=subprocess.DEVNULL, stdout=file, stderr=file, start_new_session=True
-        )
-    try:
-        wait_until(f"{argv[0]} is ready", lambda: daemon.poll() is not None or is_ready())
-        if daemon.poll() is not None:
-            raise BenchError(f"{argv[0]} ended with {daemon.returncode}")
-        yield daemon.pid
-    except Exception:
-        say(f"--- the end of {log}\n" + "\n".join(log.read_text().splitlines()[-15:]))
-        raise
-    finally:
-        daemon.terminate()
+    daemon = Daemon(argv, log)
+    with ExitStack() as stack:
+        stack.callback(daemon.stop, 60)
+        daemon.wait_until_ready(is_ready)
         try:
-            daemon.wait(60)
-        except subprocess.TimeoutExpired:
-            daemon.kill()
-            daemon.wait()
+            yield daemon.pid
+        except Exception:
+            say(read_log_end(log))
+            raise
 
 
 @contextmanager

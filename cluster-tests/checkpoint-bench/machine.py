@@ -1,15 +1,10 @@
 """Clocks, commands and counters of the machine, for all parts of the benchmark."""
 
-import ctypes
-import os
-import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 
-CLONE_NEWNET = 0x40000000
 # The kinds of memory that the kernel cannot drop as it drops a file's cache.
 HELD_MEMORY = ("AnonPages", "Shmem", "PageTables", "KernelStack", "SUnreclaim")
 
@@ -41,33 +36,9 @@ def time_command(*argv: str | Path) -> float:
     return now_ms() - began
 
 
-def wait_until(event: str, has_happened: Callable[[], bool], limit_s: float = 180) -> None:
-    deadline = time.monotonic() + limit_s
-    while not has_happened():
-        if time.monotonic() > deadline:
-            raise BenchError(f"waited {limit_s} s in vain until {event}")
-        time.sleep(0.02)
-
-
 def flush_disk(path: Path) -> None:
     """Writes the cache out, so that the next measurement does not pay for earlier writes."""
     run("sync", "--file-system", path)
-
-
-def isolate_network() -> None:
-    """Gives this process and its children a network that has only loopback."""
-    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET) != 0:
-        raise BenchError(f"cannot make a network namespace: {os.strerror(ctypes.get_errno())}")
-    run("ip", "link", "set", "lo", "up")
-
-
-def remove_directory(directory: Path) -> None:
-    """Removes a directory that the benchmark made, with the mounts in it."""
-    mounts = [line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines()]
-    for mount in reversed(mounts):
-        if Path(mount).is_relative_to(directory):
-            subprocess.run(["umount", "--lazy", mount], stderr=subprocess.DEVNULL)
-    shutil.rmtree(directory)
 
 
 def sum_counters(path: Path, names: tuple[str, ...]) -> int:

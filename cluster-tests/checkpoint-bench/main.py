@@ -40,7 +40,8 @@ import volume_part
 import workspace_part
 from figures import Figures
 from idle_part import PROGRAMS, measure_idle_turns
-from machine import BenchError, isolate_network, now_ms, remove_directory, run, say
+from launcher import isolate_network, remove_directory
+from machine import BenchError, now_ms, run, say
 from options import choose_from, choose_programs, find_directory
 from part import QUICK_ROUNDS_FACTOR, Part
 from workload import build_root
@@ -202,7 +203,7 @@ def main() -> int:
 if __name__ == "__main__":
     try:
         sys.exit(main())
-    except (BenchError, subprocess.CalledProcessError) as failure:
+    except (BenchError, OSError, subprocess.CalledProcessError) as failure:
         sys.exit(f"error: {failure}")
     except KeyboardInterrupt:
         sys.exit(130)

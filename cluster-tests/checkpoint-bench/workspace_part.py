@@ -9,7 +9,8 @@ from typing import Any
 
 from api import Api, Turn
 from daemons import SeparateStore
-from machine import BenchError, flush_disk, now_ms, sum_counters, wait_until
+from launcher import wait_until
+from machine import BenchError, flush_disk, now_ms, sum_counters
 from part import Part
 
 FILES = 50_000

@@ -3,19 +3,18 @@
 import itertools
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
 import tempfile
 import threading
-import time
 from base64 import b64decode
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import launcher
 from outside import Outside
 from sandbox_pids import list_sandbox_pids
 
@@ -33,15 +32,16 @@ def build_root(name: str) -> str:
     return subprocess.check_output([OPS / "rootfs", name], text=True).strip()
 
 
+def try_condition(has_happened: Callable[[], object]) -> object:
+    try:
+        return has_happened()
+    except CliError:
+        return False
+
+
 def wait_until(event: str, has_happened: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 300
-    while True:
-        with suppress(CliError):
-            if has_happened():
-                return
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"waited in vain until {event}")
-        time.sleep(0.2)
+    """A command that fails counts as "not yet"."""
+    launcher.wait_until(event, lambda: try_condition(has_happened))
 
 
 class Host:
@@ -63,19 +63,13 @@ class Host:
         env = os.environ | {"TIDEPOOL_REGISTRIES": "none"}
         if self._may_pull:
             del env["TIDEPOOL_REGISTRIES"]
-        with (self.directory / "log").open("ab") as log:
-            # In its own session it outlives a Ctrl-C, and can still remove its sandboxes.
-            self.daemon = subprocess.Popen(
-                argv, env=env, stdout=log, stderr=log, start_new_session=True
-            )
+        self.daemon = launcher.Daemon(argv, self.directory / "log", env)
 
     def wait_until_ready(self) -> None:
         def is_ready() -> object:
-            if self.daemon.poll() is not None:
-                raise RuntimeError((self.directory / "log").read_text()[-2000:])
             return self.cli("status")["store"]["ready"]
 
-        wait_until(f"{self.name} is ready", is_ready)
+        self.daemon.wait_until_ready(lambda: try_condition(is_ready))
 
     def revive(self) -> None:
         with self._killing:
@@ -98,8 +92,7 @@ class Host:
         return result | {"text": text.decode(errors="replace").strip()}
 
     def kill_daemon(self) -> None:
-        self.daemon.kill()
-        self.daemon.wait()
+        self.daemon.crash()
 
     def list_pids(self) -> list[int]:
         """Lists the processes of this host's sandboxes."""
@@ -178,8 +171,4 @@ def end_hosts(hosts: list[Host], directory: Path) -> None:
             sys.stderr.writelines(
                 [line for line in lines if "ERROR" in line or "panic" in line][-9:]
             )
-    mounts = [line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines()]
-    for mount in reversed(mounts):
-        if Path(mount).is_relative_to(directory):
-            subprocess.run(["umount", "--lazy", mount])
-    shutil.rmtree(directory)
+    launcher.remove_directory(directory)

@@ -15,7 +15,8 @@ from http.server import SimpleHTTPRequestHandler
 from pathlib import Path
 from typing import Any, cast
 
-CLONE_NEWNET = 0x40000000
+from launcher import CLONE_NEWNET, isolate_network
+
 ALLOWED, FORBIDDEN, PRIVATE = "198.51.100.10", "198.51.100.20", "172.31.9.9"
 HOST = "198.51.100.1"
 GREETING_PORT = 2222
@@ -44,12 +45,6 @@ def run_script(script: str, directory: Path | None = None) -> None:
         raise RuntimeError(f"{script}: {done.stderr}")
 
 
-def enter_new_network() -> None:
-    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET) != 0:
-        raise OSError(ctypes.get_errno(), "cannot make a network namespace")
-    run_script("ip link set lo up")
-
-
 def start_thread(work: Callable[..., object], *arguments: object) -> None:
     threading.Thread(target=work, args=arguments, daemon=True).start()
 
@@ -70,14 +65,14 @@ class Outside:
         self.cues: dict[str, Callable[[], object]] = {}
         """Each runs once: at `connected`, `received PATH` or `answered PATH`."""
         self.tls = issue_certificates(directory)
-        enter_new_network()
+        isolate_network()
         self._servers = servers = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
         for port in (80, 443, GREETING_PORT):
             start_thread(self._accept, socket.create_server(("", port)))
         datagrams = socket.socket(type=socket.SOCK_DGRAM)
         datagrams.bind(("", 443))
         start_thread(self._count_datagrams, datagrams)
-        enter_new_network()
+        isolate_network()
         link_networks(f"/proc/{os.getpid()}/fd/{servers}")
         start_thread(self._accept, socket.create_server((HOST, 80)))
         start_thread(self._serve_names, bind_name_server())

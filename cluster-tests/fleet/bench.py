@@ -22,10 +22,11 @@ import time
 from http.client import HTTPException
 from pathlib import Path
 
-from machine import BenchError, isolate_network, remove_directory, say
+from machine import BenchError, say
 from options import choose_from, choose_programs, find_directory
 
 from cluster import run_cluster
+from launcher import isolate_network, remove_directory
 from memory import measure_memory
 from rewards import measure_rewards
 from storms import Figures, add_sandboxes, measure_starts, measure_storm, measure_turns
@@ -128,7 +129,7 @@ def main() -> int:
 if __name__ == "__main__":
     try:
         sys.exit(main())
-    except BenchError as failure:
+    except (BenchError, OSError) as failure:
         sys.exit(f"error: {failure}")
     except KeyboardInterrupt:
         sys.exit(130)

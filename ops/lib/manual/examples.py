@@ -10,8 +10,6 @@ SHELLS = {"", "sh", "bash", "shell", "console"}
 NOTE_KINDS = {"not run", "on", "setup", "varies", "wait"}
 PAGE_NOT_RUN = re.compile(r"^<!-- page not run: (.*) -->$", re.MULTILINE)
 NAMES_TEST = re.compile(r"`(cluster-tests|docs|ops|scheduler|store)/[\w/.-]+`|\b[Nn]o test\b")
-# Its examples need servers outside. `cluster-tests/egress` runs them in networks of its own.
-TESTED_ELSEWHERE = {"docs/egress.md"}
 
 # Times, tokens, ids, and numbers with their units. The number in a name like host-2 is stable.
 UNSTABLE = re.compile(
@@ -34,9 +32,9 @@ def list_chapters() -> list[str]:
     return ["README.md", *sorted(f"docs/{page.name}" for page in (ROOT / "docs").glob("*.md"))]
 
 
-def list_examples(name: str, text: str) -> list[Example]:
+def list_examples(text: str) -> list[Example]:
     """Returns the blocks that a session runs, each with the `text` block right below it."""
-    if name in TESTED_ELSEWHERE or PAGE_NOT_RUN.search(text):
+    if PAGE_NOT_RUN.search(text):
         return []
     blocks = Page(text).blocks
     outputs = {block.start: block for block in blocks if block.language == "text"}
@@ -45,8 +43,6 @@ def list_examples(name: str, text: str) -> list[Example]:
 
 
 def find_unchecked_commands(name: str, text: str) -> Iterator[str]:
-    if name in TESTED_ELSEWHERE:
-        return
     blocks = [block for block in Page(text).blocks if block.language in SHELLS]
     page_reason = PAGE_NOT_RUN.search(text)
     for block in blocks:

@@ -1,39 +1,19 @@
 """A host as the package sets it up, but in a temporary directory and without systemd."""
 
-import ctypes
 import json
 import os
 import re
-import shutil
 import subprocess
 import tempfile
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from launcher import Daemon, remove_directory
 from markdown import ManualError
 
-CLONE_NEWNET = 0x40000000
 WAIT_S = 180
 SERVICE = re.compile(r"systemctl (\w+) (?:--now )?tidepool-(host|store)\b")
-
-
-def isolate_network(addresses: list[str]) -> None:
-    """Gives this process and its children a network of their own, with these addresses."""
-    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET) != 0:
-        raise ManualError(f"a host needs root: {os.strerror(ctypes.get_errno())}")
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    for address in addresses:
-        subprocess.run(["ip", "address", "add", address, "dev", "lo"], check=True)
-
-
-def wait_until(event: str, has_happened: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + WAIT_S
-    while not has_happened():
-        if time.monotonic() > deadline:
-            raise ManualError(f"waited {WAIT_S} s in vain until {event}")
-        time.sleep(0.05)
 
 
 class Machine:
@@ -42,7 +22,7 @@ class Machine:
         self.home = directory / "home"
         self.state = directory / "state"
         self.config = directory / "etc/host.toml"
-        self.daemon: subprocess.Popen[bytes] | None = None
+        self.daemon: Daemon | None = None
         self.home.mkdir()
         self.config.parent.mkdir()
         # A user's variables could lead the commands to a real cluster.
@@ -58,12 +38,8 @@ class Machine:
         self.shell = self.variables
         """The variables of the reader's shell, which keeps them from one command to the next."""
 
-    def launch(self, *argv: str) -> subprocess.Popen[bytes]:
-        with (self.directory / "log").open("ab") as log:
-            # In its own session it outlives a Ctrl-C, and can still remove its sandboxes.
-            self.daemon = subprocess.Popen(
-                argv, env=self.variables, stdout=log, stderr=log, start_new_session=True
-            )
+    def launch(self, *argv: str) -> Daemon:
+        self.daemon = Daemon(argv, self.directory / "log", self.variables)
         return self.daemon
 
     def start_store(self) -> None:
@@ -72,15 +48,11 @@ class Machine:
         self.launch("tidepool-store", "run", "--config", config, "--data", f"{self.state}-store")
 
     def start(self) -> None:
-        daemon = self.launch("tidepool-host", "--config", str(self.config))
-        wait_until("the host responds", lambda: daemon.poll() is not None or self.responds())
-        if daemon.poll() is not None:
-            raise ManualError(f"the daemon ended: {(self.directory / 'log').read_text()}")
+        self.launch("tidepool-host", "--config", str(self.config)).wait_until_ready(self.responds)
 
     def stop(self) -> None:
         if self.daemon:
-            self.daemon.terminate()
-            self.daemon.wait()
+            self.daemon.stop()
             self.daemon = None
 
     def responds(self) -> bool:
@@ -146,8 +118,4 @@ def start_machine(binaries: Path, config: str = "", name: str = "host-1") -> Ite
         yield machine
     finally:
         machine.stop()
-        table = Path("/proc/self/mountinfo").read_text().splitlines()
-        for mount in reversed([line.split()[4] for line in table]):
-            if Path(mount).is_relative_to(machine.directory):
-                subprocess.run(["umount", "--lazy", mount], stderr=subprocess.DEVNULL)
-        shutil.rmtree(machine.directory)
+        remove_directory(directory)

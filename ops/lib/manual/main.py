@@ -21,8 +21,9 @@ from urllib.request import ProxyHandler, build_opener
 from benchmarks import fill_in_figures
 from examples import find_unchecked_commands, list_chapters
 from help_text import Help, read_help
+from launcher import isolate_network
 from links import find_broken_links, find_unlisted_designs, find_upward_imports
-from machines import isolate_network, start_machine
+from machines import start_machine
 from markdown import ROOT, ManualError, Page
 from references import build_cli_page, build_configuration_page, build_metrics_page
 from sessions import run_sessions
@@ -47,7 +48,7 @@ def build_binaries() -> Path:
 
 
 def read_metrics(binaries: Path) -> str:
-    isolate_network([])
+    isolate_network()
     with start_machine(binaries, f'metrics-listen = "{METRICS_ADDRESS}"\n'):
         with build_opener(ProxyHandler({})).open(f"http://{METRICS_ADDRESS}/metrics") as response:
             return str(response.read().decode())

@@ -5,9 +5,13 @@ import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from outside import ALLOWED, Outside, run_script
 
 from examples import Example, find_missing_line, list_chapters, list_examples, put_outputs
-from machines import Machine, isolate_network, start_machine, wait_until
+from launcher import wait_until
+from machines import Machine, start_machine
 from markdown import ROOT, Block, ManualError
 from usage import split_commands
 
@@ -101,11 +105,11 @@ def run_chapter(session: Session, name: str, updates: bool) -> list[str]:
     """Returns the faults. A command that fails ends the chapter."""
     text = (ROOT / name).read_text()
     faults, outputs = [], []
-    for example in list_examples(name, text):
+    for example in list_examples(text):
         place = f"{name}:{example.commands.start + 1}"
         try:
             real = session.run_block(example.commands)
-        except ManualError as error:
+        except (ManualError, OSError) as error:
             faults.append(f"{place}: {error}")
             break
         difference = describe_difference(example, real)
@@ -119,7 +123,7 @@ def run_chapter(session: Session, name: str, updates: bool) -> list[str]:
 
 
 def order_chapters(wanted: list[str]) -> list[str]:
-    runnable = [name for name in list_chapters() if list_examples(name, (ROOT / name).read_text())]
+    runnable = [name for name in list_chapters() if list_examples((ROOT / name).read_text())]
     if unknown := set(wanted) - set(runnable):
         raise ManualError(f"no commands to run in {', '.join(sorted(unknown))}")
     chosen = wanted or runnable
@@ -128,12 +132,19 @@ def order_chapters(wanted: list[str]) -> list[str]:
     return [name for name in IMPORTING if name in chosen] + others + CLUSTERED[: last + 1]
 
 
+def enter_own_network(directory: Path) -> None:
+    """The network has the machines' addresses, and a web server as its only outside."""
+    Outside(directory).names["api.example.com"] = ALLOWED
+    for address in ADDRESSES.values():
+        run_script(f"ip address add {address} dev lo")
+
+
 def run_sessions(binaries: Path, rootfs: Path, wanted: list[str], updates: bool) -> list[str]:
     """Returns the faults. With `updates`, other output is no fault, and goes into the chapter."""
     chapters = order_chapters(wanted)
-    isolate_network(list(ADDRESSES.values()))
     faults = []
     with ExitStack() as stack:
+        enter_own_network(Path(stack.enter_context(TemporaryDirectory())))
         session = Session(binaries, stack)
         first = session.find_machine(FIRST_HOST)
         # In place of the root file system that the reader has made, which is larger.

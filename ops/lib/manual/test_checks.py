@@ -100,7 +100,7 @@ class Examples(unittest.TestCase):
 
     def test_output_is_replaced_or_put_right_below_its_commands(self):
         text = "```sh\na\n```\n```text\nold\n```\n```sh\nb\n```\nProse\n```text\nother\n```\n"
-        first, second = list_examples("page.md", text)
+        first, second = list_examples(text)
         expected = text.replace("old", "A").replace("Prose", "```text\nB\n```\nProse")
         self.assertEqual(put_outputs(text, [(first, "A\n"), (second, "B")]), expected)
 

@@ -12,7 +12,7 @@ use crate::root::stage::{MountCopy, Stage};
 use crate::signs_of_life::wait_for_end;
 use rustix::fs::{CWD, FileType, MemfdFlags, Mode, SealFlags};
 use rustix::io::FdFlags;
-use rustix::mount::{MountFlags, MountPropagationFlags};
+use rustix::mount::MountFlags;
 use rustix::process::{Gid, Resource, Rlimit, Uid};
 use rustix::thread::{self, UnshareFlags};
 use std::fs::{self, File, Permissions};
@@ -69,8 +69,8 @@ impl Jail<'_> {
         let (root, user) = (self.root(), Some(self.0.ids.root_id()));
         fs::create_dir(&root)?;
         let flags = MountFlags::NOSUID | MountFlags::NOEXEC;
+        // It stays shared: a daemon in the next pod has to find the files that are mounted in it.
         rustix::mount::mount("tmpfs", &root, "tmpfs", flags, Some(c"mode=755,size=16m"))?;
-        rustix::mount::mount_change(&root, MountPropagationFlags::PRIVATE)?;
         let mut devices = File::create(root.join(DEVICES))?;
         if let Origin::Devices(saved) = &order.origin {
             io::copy(&mut File::open(saved)?, &mut devices)?;

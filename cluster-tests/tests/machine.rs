@@ -45,6 +45,28 @@ fn check_fails_with_a_criu_that_only_knows_its_version() {
     );
 }
 
+/// The limits belong to the test's own user namespace, and the mount to its own mount namespace.
+#[test]
+fn check_names_all_unfit_settings_with_cures_that_end_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = r#"mount -t tmpfs -o noexec tmpfs "$1"
+        sysctl -qw user.max_user_namespaces=0 user.max_net_namespaces=0
+        list_cures() {
+            "$0" --check --state-dir "$1/state" | grep -oP '`\K(sysctl|mkdir) [^`]*' || true
+        }
+        cures=$(list_cures "$1"); eval "$cures" >&2
+        echo "$cures"; list_cures "$1""#;
+    let mut command = Command::new("unshare");
+    command.args(["--map-root-user", "--mount", "sh", "-ec", script]);
+    command.arg(program("tidepool-host")).arg(dir.path());
+    let checked: CommandOutput = command.output().unwrap().into();
+    let cures = Vec::from_iter(checked.stdout.lines());
+    assert!(checked.code == 0 && cures.len() == 3, "{checked:?}");
+    for (cure, part) in cures.iter().zip(["max_user_", "max_net_", "bind,exec"]) {
+        assert!(cure.contains(part), "{checked:?}");
+    }
+}
+
 #[test]
 fn shutdown_commits_sandboxes_and_the_next_start_brings_them_back() {
     let mut host = TestHost::new();

@@ -6,10 +6,12 @@ use std::net::{IpAddr, Ipv4Addr};
 /// The first address of a network, and the length of its prefix.
 pub type Ipv4Range = (Ipv4Addr, u32);
 
-/// Addresses that never belong to the outside: this host, link-local, multicast, reserved.
+/// Addresses that are never outside: this host, its cloud, link-local, multicast, reserved.
 pub const UNREACHABLE: &[Ipv4Range] = &[
     (Ipv4Addr::new(0, 0, 0, 0), 8),
     (Ipv4Addr::new(127, 0, 0, 0), 8),
+    // Azure serves the protected settings of each machine at this address.
+    (Ipv4Addr::new(168, 63, 129, 16), 32),
     (Ipv4Addr::new(169, 254, 0, 0), 16),
     (Ipv4Addr::new(224, 0, 0, 0), 3),
 ];

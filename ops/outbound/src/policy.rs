@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use http::Uri;
 use hyper_util::client::proxy::matcher::Intercept;
+use ipnet::Ipv4Net;
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -29,6 +30,7 @@ pub enum CertificateError {
 pub struct Outbound {
     proxies: Arc<Proxies>,
     private_roots: Arc<RootCertStore>,
+    private_ranges: Arc<[Ipv4Net]>,
 }
 
 impl Default for Outbound {
@@ -36,6 +38,7 @@ impl Default for Outbound {
         Self {
             proxies: Arc::new(Proxies::read(|_| None)),
             private_roots: Arc::new(RootCertStore::empty()),
+            private_ranges: Arc::default(),
         }
     }
 }
@@ -77,6 +80,14 @@ impl Outbound {
         Ok(extended)
     }
 
+    /// Returns a policy for which these ranges are private too.
+    pub fn with_private_ranges(self, ranges: &[Ipv4Net]) -> Self {
+        Self {
+            private_ranges: ranges.into(),
+            ..self
+        }
+    }
+
     pub fn choose_proxy(&self, url: &Uri) -> Option<Intercept> {
         self.proxies.choose(url)
     }
@@ -108,6 +119,10 @@ impl Outbound {
     /// As [`Self::prepare_client`], for a client that reaches only public addresses. A proxy
     /// resolves names itself, and so decides about them.
     pub fn prepare_public_client(&self) -> reqwest::ClientBuilder {
-        crate::public_only::confine(self.prepare_client(), self.proxies.clone())
+        crate::public_only::confine(
+            self.prepare_client(),
+            self.proxies.clone(),
+            self.private_ranges.clone(),
+        )
     }
 }

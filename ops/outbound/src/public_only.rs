@@ -1,8 +1,9 @@
 //! Keeps a client from private addresses, also after a redirect. It is for URLs that a team chooses.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use ipnet::Ipv4Net;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{ClientBuilder, Proxy, Url};
 use tidepool_proto::addresses::is_public;
@@ -14,17 +15,28 @@ use crate::proxies::Proxies;
 const REFUSED: &str = "refused.invalid";
 const REFUSAL: &str = "its address is not public; an operator can grant the team private networks";
 
-struct PublicResolver(Arc<Proxies>);
+fn is_allowed(ip: IpAddr, private: &[Ipv4Net]) -> bool {
+    match ip.to_canonical() {
+        IpAddr::V4(ip) if private.iter().any(|range| range.contains(&ip)) => false,
+        ip => is_public(ip),
+    }
+}
+
+struct PublicResolver {
+    proxies: Arc<Proxies>,
+    private: Arc<[Ipv4Net]>,
+}
 
 impl Resolve for PublicResolver {
     fn resolve(&self, name: Name) -> Resolving {
-        let is_proxy = self.0.has_host(name.as_str());
+        let is_proxy = self.proxies.has_host(name.as_str());
+        let private = self.private.clone();
         Box::pin(async move {
             let mut found: Vec<SocketAddr> = match name.as_str() {
                 REFUSED => Vec::new(),
                 name => tokio::net::lookup_host((name, 0)).await?.collect(),
             };
-            found.retain(|addr| is_proxy || is_public(addr.ip()));
+            found.retain(|addr| is_proxy || is_allowed(addr.ip(), &private));
             if found.is_empty() {
                 return Err(REFUSAL.into());
             }
@@ -33,12 +45,19 @@ impl Resolve for PublicResolver {
     }
 }
 
-pub(crate) fn confine(client: ClientBuilder, proxies: Arc<Proxies>) -> ClientBuilder {
-    let resolver = Arc::new(PublicResolver(proxies.clone()));
+pub(crate) fn confine(
+    client: ClientBuilder,
+    proxies: Arc<Proxies>,
+    private: Arc<[Ipv4Net]>,
+) -> ClientBuilder {
+    let resolver = Arc::new(PublicResolver {
+        proxies: proxies.clone(),
+        private: private.clone(),
+    });
     let choose = move |url: &Url| {
         let host = url.host_str().unwrap_or("");
         let ip = host.trim_matches(['[', ']']).parse();
-        if ip.is_ok_and(|ip| !is_public(ip)) || proxies.has_host(host) {
+        if ip.is_ok_and(|ip| !is_allowed(ip, &private)) || proxies.has_host(host) {
             return Url::parse(&format!("http://{REFUSED}")).ok();
         }
         proxies.choose_url(url)
@@ -47,4 +66,17 @@ pub(crate) fn confine(client: ClientBuilder, proxies: Arc<Proxies>) -> ClientBui
         .no_proxy()
         .proxy(Proxy::custom(choose))
         .dns_resolver(resolver)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn range_of_the_operator_is_refused_in_both_forms() {
+        let private = ["203.0.113.0/25".parse().unwrap()];
+        let allows = |ip: &str| is_allowed(ip.parse().unwrap(), &private);
+        assert!(!allows("203.0.113.127") && !allows("::ffff:203.0.113.1") && !allows("10.0.0.1"));
+        assert!(allows("203.0.113.128"));
+    }
 }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Parser, ValueEnum};
+use ipnet::Ipv4Net;
 use tidepool_image_registry::{Mirror, RegistrySettings};
 use tidepool_inspector::ProbeSet;
 use tidepool_outbound::Outbound;
@@ -78,6 +79,11 @@ pub struct LimitOptions {
     /// % of the disk]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub keep_disk: Option<u64>,
+
+    /// Percentage of the state directory's disk that sandboxes leave to other software, in addition
+    /// to --keep-disk [default: 15 in a pod, where the kubelet demands that much, else 0]
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u64).range(..=90))]
+    pub leave_disk: Option<u64>,
 
     /// Memory that holds the dumps of processes until they are sent to the store [default: 5/16 of
     /// the memory]
@@ -506,6 +512,11 @@ pub struct Config {
     #[arg(long, value_name = "CIDR", default_value_t)]
     pub network_range: tidepool_runtime::LinkRange,
 
+    /// IPv4 range that counts as a private network although its addresses are public, such as the
+    /// range of a Kubernetes cluster's Services. May be repeated.
+    #[arg(long, value_name = "CIDR", value_parser = parse_private_range)]
+    pub private_range: Vec<Ipv4Net>,
+
     /// PEM file with additional root certificates for models, registries, webhooks and S3. May be
     /// repeated.
     #[arg(long, value_name = "FILE")]
@@ -600,10 +611,18 @@ pub struct Config {
     #[arg(long)]
     pub seal_records: bool,
 
-    /// Checks this machine: starts, dumps and restores a trial sandbox, prints what does not work,
-    /// and exits.
+    /// Checks this machine's settings, and starts, dumps and restores a trial sandbox. Prints each
+    /// fault with its cure, and exits.
     #[arg(long)]
     pub check: bool,
+}
+
+fn parse_private_range(text: &str) -> Result<Ipv4Net, &'static str> {
+    let range = text
+        .parse::<Ipv4Net>()
+        .ok()
+        .filter(|net| *net == net.trunc());
+    range.ok_or("name an IPv4 network by its first address, such as 203.0.113.0/24")
 }
 
 fn parse_api_key(key: &str) -> Result<String, &'static str> {

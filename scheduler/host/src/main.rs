@@ -7,8 +7,7 @@ use std::time::Duration;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tidepool_host::api;
 use tidepool_host::config::Config;
-use tidepool_host::container::check::check_machine;
-use tidepool_host::daemon::startup::start_daemon;
+use tidepool_host::daemon::startup::{check_host, start_daemon};
 use tidepool_host::daemon::stop::{Stop, StopSignals};
 use tidepool_host::disks::server as disk_server;
 use tidepool_host::error::{HostError, Result};
@@ -129,7 +128,7 @@ fn raise_open_file_limit() {
 
 async fn run(config: Config) -> Result<()> {
     if config.check {
-        return check_machine(&config).await;
+        return check_host(&config).await;
     }
     let socket = config.socket.clone();
     let (daemon, tls_listener) = start_daemon(config).await?;

@@ -6,6 +6,7 @@ use crate::error::{Result, SandboxError};
 use crate::link_range::LinkRange;
 use crate::program_paths::find_program;
 use crate::shortcuts::Shortcuts;
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::Range;
@@ -44,6 +45,8 @@ pub struct RuntimeConfig {
     pub total_limits: Option<TotalLimits>,
     /// The addresses of the links to sandboxes with a network.
     pub link_range: LinkRange,
+    /// Ranges that count as private networks, besides the standard ranges.
+    pub private_ranges: Vec<Ipv4Net>,
     /// Receives the results of the trials of shortcuts.
     pub shortcuts: Shortcuts,
 }
@@ -70,6 +73,7 @@ impl RuntimeConfig {
             cgroup_parent: "tidepool".into(),
             total_limits: None,
             link_range: LinkRange::default(),
+            private_ranges: Vec::new(),
             shortcuts: Shortcuts::default(),
         }
     }

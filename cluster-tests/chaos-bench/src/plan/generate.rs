@@ -194,6 +194,10 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
         add_sequences(&mut script.steps, seed);
     }
     if version >= Version::V0_5 {
+        if seed % 5 == 3 {
+            let of_pods = ["--leave-disk=1", "--private-range=192.0.2.128/25"];
+            script.setup.host_options.extend(of_pods.map(String::from));
+        }
         add_lifetimes(&mut script, seed);
     }
     script.setup.verifies = version >= Version::V0_5 && seed % 5 == 1;

@@ -5,8 +5,8 @@ use std::path::Path;
 use tidepool_inspector::{Inspector, Target};
 use tidepool_proto::ErrorKind;
 use tidepool_runtime::{
-    Containers, ExitStatus, JobRequest, Layers, RuntimeConfig, SandboxName, SandboxSpec,
-    check_firewall,
+    Containers, ExitStatus, JobRequest, Layers, RuntimeConfig, SandboxError, SandboxName,
+    SandboxSpec, check_firewall,
 };
 
 use super::setup::{check_runc, load_inspector, open_runtime, runtime_config};
@@ -16,7 +16,6 @@ use crate::disks::free_space::DiskSpace;
 use crate::disks::sandbox_disk::Disk;
 use crate::error::{Context, HostError, Result, chain};
 use crate::sandbox::shorten;
-use crate::state::pod::check_pod;
 use crate::state::state_dir::StagingDir;
 
 const DISK_BYTES: u64 = 64 << 20;
@@ -29,12 +28,13 @@ const EXIT_AT_END_OF_INPUT: i32 = 64;
 /// Guards nothing: only the host and init itself are in the sandbox's network.
 const KEY: [u8; 32] = [0; 32];
 
-/// Tries everything that the daemon needs and prints what does not work.
+/// Tries everything that containers need, and prints each fault after the caller's `warnings`.
 ///
 /// # Errors
 /// `Unavailable` if there is any warning, even one with which the daemon would start.
-pub async fn check_machine(config: &Config) -> Result<()> {
-    let mut warnings = check_pod(&config.state_dir);
+pub(crate) async fn check_machine(config: &Config, mut warnings: Vec<String>) -> Result<()> {
+    // A long path must not cut off the command that cures a setting.
+    let with_commands = warnings.len();
     let kernel = rustix::system::uname();
     print_line("kernel", &kernel.release().to_string_lossy());
     let inspector = load_inspector(config, &mut warnings);
@@ -50,6 +50,9 @@ pub async fn check_machine(config: &Config) -> Result<()> {
             warnings.push(e.message.clone());
         }
     }
+    if !Path::new("/sys/kernel/btf/vmlinux").exists() {
+        warnings.push("eBPF probes need BTF; boot a kernel with CONFIG_DEBUG_INFO_BTF".into());
+    }
     if let Err(e) = try_runtime(config, inspector.as_deref().ok(), &mut warnings).await {
         warnings.push(e.message);
     }
@@ -57,8 +60,12 @@ pub async fn check_machine(config: &Config) -> Result<()> {
         Ok(found) => warnings.extend(found.iter().map(|p| format!("{}; {}", p.cause, p.remedy))),
         Err(e) => warnings.push(format!("cannot read the firewall: {}", chain(&e))),
     }
-    for warning in &warnings {
-        print_line("warning", warning);
+    for (index, warning) in warnings.iter().enumerate() {
+        if index < with_commands {
+            println!("warning: {warning}");
+        } else {
+            print_line("warning", warning);
+        }
     }
     if warnings.is_empty() {
         return Ok(());
@@ -87,16 +94,25 @@ async fn try_runtime(
         cgroup_parent: name.to_string_lossy().into_owned(),
         ..runtime_config(config, root.join("run"), root.join("runtime"))
     });
-    let runtime = runtime.await.map_err(HostError::from).context("runc")?;
+    let runtime = runtime.await.map_err(|e| match e {
+        SandboxError::MissingRuntime { .. } => describe_missing(&e.to_string(), "--runc"),
+        _ => HostError::from(e),
+    });
+    let runtime = runtime.context("runc")?;
     let found = runtime.capabilities();
     print_line("runc", &found.runc);
     check_runc(found, warnings);
-    let criu = found.criu.as_ref().map_err(HostError::failed);
+    let criu = found
+        .criu
+        .as_ref()
+        .map_err(|why| describe_missing(why, "--criu"));
     print_line("criu", criu.context("processes cannot be checkpointed")?);
 
     let space = DiskSpace::new(dir.path(), 0).into();
     let dumps = Dumps::new(config.dump_dir.join(name), DUMP_BUDGET, root.into(), space);
-    dumps.clear()?;
+    dumps
+        .clear()
+        .context("--dump-dir needs a writable directory in memory")?;
     let trial = Trial {
         runtime: &runtime,
         name: SandboxName::new("check")?,
@@ -107,6 +123,12 @@ async fn try_runtime(
     runtime.resources().close();
     dumps.close();
     tried.and(removed.map_err(HostError::from))
+}
+
+fn describe_missing(why: &str, option: &str) -> HostError {
+    HostError::failed(format!(
+        "{why}; install Tidepool's package, or name the binary with {option}"
+    ))
 }
 
 fn make_layers(root: &Path) -> Result<Layers> {

@@ -53,6 +53,7 @@ pub(super) fn runtime_config(config: &Config, run: PathBuf, kept: PathBuf) -> Ru
     let mut runtime = RuntimeConfig::new(run, kept);
     runtime.shortcuts = Shortcuts::without(&config.without_shortcut);
     runtime.link_range = config.network_range;
+    runtime.private_ranges.clone_from(&config.private_range);
     if let Some(runc) = &config.runc {
         runtime.runc.clone_from(runc);
     }

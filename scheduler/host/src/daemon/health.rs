@@ -303,7 +303,7 @@ impl HealthMonitor {
             help,
             if is_ready { free } else { 0 },
         );
-        if let Ok(bytes) = host.disks.space.read_free_bytes() {
+        if let Ok(bytes) = host.disks.space.read_all_free_bytes() {
             add_gauge(
                 r,
                 "host_free_bytes",

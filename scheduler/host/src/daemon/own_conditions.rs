@@ -134,7 +134,10 @@ impl OwnConditions {
             (ConditionKind::DiskFilling, "nearly full")
         };
         let free_mib = free_bytes >> 20;
-        let message = format!("the disk of host {name} is {trouble}: {free_mib} MiB are free");
+        let mut message = format!("the disk of host {name} is {trouble}: {free_mib} MiB are free");
+        if let mib @ 1.. = host.limits.foreign_disk_bytes >> 20 {
+            message += &format!(" beyond the {mib} MiB of --leave-disk");
+        }
         Some(kind.raise(name, message, "move or remove sandboxes, or add space"))
     }
 

@@ -33,6 +33,7 @@ use crate::cluster::reconciler::Reconciler;
 use crate::cluster::watcher::watch_assignments;
 use crate::config::{Config, ImageFetch};
 use crate::container::ContainerBackend;
+use crate::container::check::check_machine;
 use crate::container::compat::{read_compat, read_xsave_bytes};
 use crate::container::host::ContainerHost;
 use crate::container::memory::ProcessMemory;
@@ -61,8 +62,8 @@ use crate::state::affiliation::{check_domain, check_store};
 use crate::state::comebacks::Comebacks;
 use crate::state::disk_probe::DiskProbe;
 use crate::state::limits::{Limits, Machine};
-use crate::state::pod::check_pod;
 use crate::state::room::Room;
+use crate::state::settings::{check_binaries, check_settings};
 use crate::state::state_dir::StateDir;
 use crate::store::chunk_cache::ChunkCache;
 use crate::store::transfer::Store;
@@ -79,10 +80,11 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
         .map_err(|e| HostError::invalid(format!("--domain: {e}")))?;
     let outbound = Outbound::from_env().with_roots(&config.outbound_ca);
     let outbound = outbound.map_err(|e| HostError::invalid(format!("--outbound-ca: {e}")))?;
+    let outbound = outbound.with_private_ranges(&config.private_range);
     let webhooks = Webhook::prepare_all(&config.webhooks, &outbound)?;
     // First, since a missing setting may be the cause of any later error.
-    let of_pod = check_pod(&config.state_dir);
-    for warning in &of_pod {
+    let of_machine = check_settings(&config.state_dir);
+    for warning in &of_machine {
         tracing::warn!("{warning}");
     }
     let state = StateDir::open(&config.state_dir, config.image_gib, &config.dump_dir)?;
@@ -140,7 +142,7 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
         backups: backups.clone(),
         certificate: store.certificate,
         webhooks,
-        defects: [of_pod, warnings].concat(),
+        defects: [of_machine, warnings].concat(),
         unprotected: Default::default(),
     };
     let node_monitor = store.node.as_ref().map(Node::monitor);
@@ -155,6 +157,17 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
         started: Instant::now(),
     };
     Ok((Arc::new(daemon), listener))
+}
+
+/// Runs `tidepool-host --check`. MicroVMs have to work only if they are the host's default.
+pub async fn check_host(config: &Config) -> Result<()> {
+    let mut warnings = [check_settings(&config.state_dir), check_binaries()].concat();
+    if !config.isolation.is_container()
+        && let Err(why) = VmSetup::find(config).await
+    {
+        warnings.push(format!("--isolation vm: {why}"));
+    }
+    check_machine(config, warnings).await
 }
 
 async fn start_tls(

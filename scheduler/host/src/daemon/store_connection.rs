@@ -140,7 +140,7 @@ impl StoreConnection {
         let limits = Limits::choose(&config.limits, Machine::read(state.root())?, true);
         let node = NodeConfig {
             upkeep: config.upkeep.clone(),
-            kept_bytes: Some(limits.kept_disk_bytes),
+            kept_bytes: Some(limits.count_reserved_disk()),
             listen: listen.unwrap_or(embedded.listen),
             domain: domain.clone(),
             certificate_lifetime: config.certificate_lifetime,

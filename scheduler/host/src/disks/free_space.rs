@@ -48,6 +48,8 @@ pub struct DiskSpace {
     dir: PathBuf,
     /// Bytes that sandboxes leave to the store.
     kept: u64,
+    /// Free bytes that belong to other software, and count as used.
+    foreign: u64,
     promised: Mutex<Promised>,
     /// Locked while rooms are read and set.
     division: Mutex<Division>,
@@ -126,6 +128,7 @@ impl DiskSpace {
         Self {
             dir: dir.to_owned(),
             kept,
+            foreign: 0,
             promised: Mutex::default(),
             division: Mutex::default(),
             term: Mutex::default(),
@@ -133,8 +136,18 @@ impl DiskSpace {
         }
     }
 
-    /// Returns the free space of the file system.
+    /// Leaves so many bytes to other software.
+    pub(crate) fn without(self, foreign: u64) -> Self {
+        Self { foreign, ..self }
+    }
+
+    /// Returns the free space of the file system, without the part of other software.
     pub fn read_free_bytes(&self) -> Result<u64> {
+        Ok(self.read_all_free_bytes()?.saturating_sub(self.foreign))
+    }
+
+    /// Returns the free space as `df` shows it.
+    pub(crate) fn read_all_free_bytes(&self) -> Result<u64> {
         let stat = statvfs(&self.dir);
         let stat = stat.context(format!("reading the free space of {}", self.dir.display()))?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))

@@ -51,7 +51,8 @@ pub(crate) struct Disks {
 
 impl Disks {
     pub(crate) fn open(state: &StateDir, limits: &Limits, store: &Store) -> Result<Self> {
-        let space = Arc::new(DiskSpace::new(state.root(), limits.kept_disk_bytes));
+        let space = DiskSpace::new(state.root(), limits.kept_disk_bytes);
+        let space = Arc::new(space.without(limits.foreign_disk_bytes));
         let trash = Arc::new(Trash::open(state.trash())?);
         let replaced = ReplacedDisks::open(state.replaced(), store.clone(), trash.clone())?;
         let store = &Store {

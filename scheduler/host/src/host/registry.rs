@@ -29,6 +29,8 @@ const PAUSE_FACTOR: u32 = 20;
 const MAX_PAUSE: Duration = Duration::from_secs(15);
 
 pub(crate) struct Registry {
+    /// Wakes the keeper of the anchor pod when a sandbox begins to start here.
+    pub(crate) starts: tokio::sync::Notify,
     context: Arc<HostContext>,
     known: RwLock<Known>,
     /// The time from which [`Self::learn_all_if_due`] reads the store again.
@@ -103,6 +105,7 @@ impl Registry {
     pub(super) fn new(context: Arc<HostContext>) -> Self {
         Self {
             context,
+            starts: Default::default(),
             known: RwLock::default(),
             next_reading: tokio::sync::Mutex::new(Instant::now()),
         }
@@ -293,6 +296,7 @@ impl Registry {
         sandbox.note(LifeEvent::Claimed { assignment });
         sandbox.note(LifeEvent::BeginStart);
         self.known.write().insert(sandbox.clone());
+        self.starts.notify_one();
         sandbox
     }
 

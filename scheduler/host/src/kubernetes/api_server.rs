@@ -64,6 +64,11 @@ impl ApiServer {
         body: Option<Value>,
     ) -> Result<Option<Value>> {
         let url = format!("https://{}/api/v1/{path}", self.addr);
+        let content_type = if method == Method::PATCH {
+            "application/strategic-merge-patch+json"
+        } else {
+            "application/json"
+        };
         // The kubelet replaces the token every hour.
         let mut request = self
             .client
@@ -71,7 +76,7 @@ impl ApiServer {
             .bearer_auth(read_account("token")?);
         if let Some(body) = body {
             request = request
-                .header(CONTENT_TYPE, "application/json")
+                .header(CONTENT_TYPE, content_type)
                 .body(body.to_string());
         }
         let response = request.send().await.map_err(HostError::caused_by)?;

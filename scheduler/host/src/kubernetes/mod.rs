@@ -1,18 +1,19 @@
 //! This host as a node of Kubernetes. It drains while its node is cordoned, and keeps an *anchor*
 //! there while it has sandboxes. See `docs/design/84-kubernetes.md`.
 
+mod anchor;
 mod api_server;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use reqwest::Method;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tidepool_proto::api::EvacuateHost;
 use tidepool_proto::hosts::HostState;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::anchor::Anchor;
 use self::api_server::ApiServer;
 use crate::cluster::evacuation::hurry_drain;
 use crate::error::{Context, Result};
@@ -86,16 +87,24 @@ impl KubernetesNode {
 
     async fn run(self: Arc<Self>) {
         let (mut evacuation, mut has_anchor) = (None, None);
+        let anchor = Anchor {
+            server: &self.server,
+            template: &self.template,
+            node: &self.name,
+        };
         for round in 0u64.. {
-            let mut result = self.follow_cordon(&mut evacuation).await;
             let needs_anchor = !self.host.sandboxes.list_living().is_empty();
+            let mut placed = Ok(true);
             if has_anchor != Some(needs_anchor) || round.is_multiple_of(ANCHOR_ROUNDS) {
-                let placed = self.place_anchor(needs_anchor).await;
-                has_anchor = placed.is_ok().then_some(needs_anchor);
-                result = result.and(placed);
+                placed = anchor.adjust(needs_anchor).await;
+                has_anchor = matches!(placed, Ok(true)).then_some(needs_anchor);
             }
+            let result = self.follow_cordon(&mut evacuation).await.and(placed);
             *self.failure.lock() = result.err().map(|e| e.message);
-            tokio::time::sleep(INTERVAL).await;
+            tokio::select! {
+                () = tokio::time::sleep(INTERVAL) => {}
+                () = self.host.sandboxes.starts.notified(), if !needs_anchor => {}
+            }
         }
     }
 
@@ -130,37 +139,6 @@ impl KubernetesNode {
             .note(NewEvent::new("host.changed", message).with("state", state.name()));
         Ok(())
     }
-
-    async fn place_anchor(&self, is_needed: bool) -> Result<()> {
-        let (server, name) = (&self.server, format!("{}-{}", self.template, self.name));
-        let pods = format!("namespaces/{}/pods", server.namespace);
-        let path = format!("{pods}/{name}");
-        if let Some(pod) = server.ask(Method::GET, &path, None).await? {
-            let has_ended = matches!(
-                pod["status"]["phase"].as_str(),
-                Some("Failed" | "Succeeded")
-            );
-            if is_needed && !has_ended {
-                return Ok(());
-            }
-            server
-                .ask(
-                    Method::DELETE,
-                    &format!("{path}?gracePeriodSeconds=0"),
-                    None,
-                )
-                .await?;
-        }
-        if is_needed {
-            let path = format!(
-                "namespaces/{}/podtemplates/{}",
-                server.namespace, self.template
-            );
-            let anchor = build_anchor(&server.read(&path).await?, &name, &self.name);
-            server.ask(Method::POST, &pods, Some(anchor)).await?;
-        }
-        Ok(())
-    }
 }
 
 /// A successor may appear only after the deadline of the first evacuation.
@@ -171,20 +149,4 @@ async fn keep_evacuating(host: Arc<Host>) {
     while hurry_drain(&host, &request).await.is_ok() {
         tokio::time::sleep(INTERVAL).await;
     }
-}
-
-/// `kubectl drain` refuses a pod without a controller. As its owner, the template also takes the
-/// anchor with it.
-fn build_anchor(template: &Value, name: &str, node: &str) -> Value {
-    let (mut pod, owner) = (template["template"].clone(), &template["metadata"]);
-    pod["spec"]["nodeName"] = node.into();
-    pod["metadata"]["name"] = name.into();
-    pod["metadata"]["ownerReferences"] = json!([{
-        "apiVersion": "v1",
-        "kind": "PodTemplate",
-        "name": owner["name"],
-        "uid": owner["uid"],
-        "controller": true,
-    }]);
-    pod
 }

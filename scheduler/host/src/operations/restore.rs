@@ -189,11 +189,12 @@ impl<'a> Restore<'a> {
         // deletion.
         host.launcher.tear_down(sandbox, state).await?;
         sandbox.advance(state, LifeEvent::BeginStart);
+        host.sandboxes.starts.notify_one();
         let size = target.stored.upper_bytes;
         self.report.progress("making room", 0, None);
         host.disks
             .trash
-            .wait_for_space(size + host.limits.kept_disk_bytes)
+            .wait_for_space(size + host.limits.count_reserved_disk())
             .await;
         let earlier = sandbox.lock_staged_ahead().await.take();
         let earlier = earlier.map(|ahead| ahead.checkpoint);

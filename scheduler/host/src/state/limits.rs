@@ -10,9 +10,12 @@ use tidepool_runtime::{SandboxSpec, TotalLimits};
 
 use crate::config::LimitOptions;
 use crate::error::{Context, Result};
+use crate::state::pod::is_in_pod;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
+/// By default, a kubelet evicts pods while less of the disk with its images is free.
+const KUBELET_PERCENT: u64 = 15;
 
 /// The resources of a machine.
 #[derive(Debug, Clone, Copy)]
@@ -22,6 +25,7 @@ pub struct Machine {
     pub pids: u32,
     /// The size of the state directory's file system.
     pub disk_bytes: u64,
+    pub has_kubelet: bool,
 }
 
 impl Machine {
@@ -35,6 +39,7 @@ impl Machine {
             memory_bytes: system.totalram as u64 * u64::from(system.mem_unit),
             pids: pids.trim().parse().unwrap_or(1 << 15),
             disk_bytes: disk.f_blocks * disk.f_frsize,
+            has_kubelet: is_in_pod(),
         })
     }
 }
@@ -54,6 +59,8 @@ pub struct Limits {
     pub dump_bytes: u64,
     /// Disk space that sandboxes leave to the store.
     pub kept_disk_bytes: u64,
+    /// Free disk space that belongs to other software. Unlike the kept space, it is never lent.
+    pub foreign_disk_bytes: u64,
     /// Disk space for the chunk cache. By default 0 with an embedded store, which has most chunks.
     pub chunk_cache_bytes: u64,
 }
@@ -73,6 +80,11 @@ impl Limits {
                 .max(memory / 4),
         );
         let margin = (memory / 16).min((memory / 16 * 15).saturating_sub(usable));
+        let foreign_percent = if machine.has_kubelet {
+            KUBELET_PERCENT
+        } else {
+            0
+        };
         Self {
             memory_bytes: options
                 .sandbox_memory
@@ -90,12 +102,18 @@ impl Limits {
             kept_disk_bytes: options
                 .keep_disk
                 .unwrap_or((disk / 20).clamp(GIB.min(disk / 4), 16 * GIB)),
+            foreign_disk_bytes: disk.div_ceil(100) * options.leave_disk.unwrap_or(foreign_percent),
             chunk_cache_bytes: options.chunk_cache.unwrap_or(if has_own_store {
                 0
             } else {
                 disk / 20
             }),
         }
+    }
+
+    /// Returns the free space of the file system at which sandboxes see a full disk.
+    pub fn count_reserved_disk(&self) -> u64 {
+        self.kept_disk_bytes + self.foreign_disk_bytes
     }
 
     /// Fills in the limits that `spec` lacks. A default disk limit is raised to `stored`, the size
@@ -118,11 +136,13 @@ mod tests {
         memory_bytes: 2 * GIB,
         pids: 1 << 15,
         disk_bytes: 10 * GIB,
+        has_kubelet: false,
     };
     const LARGE: Machine = Machine {
         memory_bytes: 512 * GIB,
         pids: 1 << 22,
         disk_bytes: 4096 * GIB,
+        has_kubelet: false,
     };
 
     #[test]
@@ -141,6 +161,27 @@ mod tests {
             let disk = limits.disk_bytes + limits.kept_disk_bytes;
             assert!(disk <= machine.disk_bytes / 2, "{limits:?}");
         }
+    }
+
+    #[test]
+    fn kubelet_gets_its_part_of_a_disk_unless_an_option_says_otherwise() {
+        let percent = |has_kubelet, leave_disk| {
+            let options = LimitOptions {
+                leave_disk,
+                ..LimitOptions::default()
+            };
+            let limits = Limits::choose(
+                &options,
+                Machine {
+                    has_kubelet,
+                    ..LARGE
+                },
+                false,
+            );
+            limits.foreign_disk_bytes * 100 / LARGE.disk_bytes
+        };
+        assert_eq!([percent(true, None), percent(false, None)], [15, 0]);
+        assert_eq!([percent(true, Some(0)), percent(false, Some(30))], [0, 30]);
     }
 
     #[test]

@@ -13,5 +13,6 @@ pub mod limits;
 pub mod pod;
 pub(crate) mod programs;
 pub(crate) mod room;
+pub(crate) mod settings;
 pub mod state_dir;
 pub mod synced_file;

@@ -1,5 +1,4 @@
-//! Tells whether the daemon runs in a pod, and which settings that lacks. The start and `--check`
-//! ask.
+//! Tells whether the daemon runs in a pod, and which settings that lacks.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

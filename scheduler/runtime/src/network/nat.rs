@@ -156,8 +156,8 @@ impl Route {
     }
 
     /// Replaces the host's table for this route in one step.
-    pub(super) async fn set_host_rules(&self) -> Result<()> {
-        let rules = rules::build_host_rules(&self.table, &self.link);
+    pub(super) async fn set_host_rules(&self, facts: &rules::HostFacts) -> Result<()> {
+        let rules = rules::build_host_rules(&self.table, &self.link, self.network, facts);
         run_with_input("setting the host's rules", "nft", &["-f", "-"], &rules).await?;
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The packet filters on a sandbox's route, as input for `nft`.
 //!
 //! A sandbox reaches public addresses, its resolver and the host's name servers. It reaches no
-//! service of the host, no other sandbox and no link-local address, where clouds serve credentials;
+//! service of the host, no other sandbox and no address at which a cloud serves credentials;
 //! private networks only if its specification says so. The router's rules ensure that on their own,
 //! since a reload of the host's firewall may remove the host's.
 
@@ -9,31 +9,41 @@ use crate::config::Network;
 use crate::link_range::{GATEWAY, INNER, LINK_PREFIX, LinkRange};
 use ipnet::Ipv4Net;
 use std::net::Ipv4Addr;
-use tidepool_proto::addresses::{PRIVATE_NETWORKS, UNREACHABLE};
+use tidepool_proto::addresses::{Ipv4Range, PRIVATE_NETWORKS, UNREACHABLE};
 
 const DNS: &str = "meta l4proto { tcp, udp } th dport 53";
 /// Keeps TCP segments within the MTU of the host's route, also where ICMP is lost.
 const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
 /// The port in its router at which all TCP of a filtered sandbox arrives.
 pub(super) const FILTER_PORT: u16 = 7424;
-/// The number of rules in [`build_host_rules`]. A table with another number is replaced.
-pub(super) const HOST_RULES: usize = 8;
 
 /// The facts about the host on which the rules of its routers depend.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct HostFacts {
     addresses: Vec<Ipv4Net>,
     name_servers: Vec<Ipv4Addr>,
+    private_ranges: Vec<Ipv4Net>,
 }
 
 impl HostFacts {
-    pub(super) fn new(own: &[Ipv4Net], range: LinkRange, name_servers: Vec<Ipv4Addr>) -> Self {
+    pub(super) fn new(
+        own: &[Ipv4Net],
+        range: LinkRange,
+        name_servers: Vec<Ipv4Addr>,
+        private_ranges: &[Ipv4Net],
+    ) -> Self {
         // With the whole range, a new sandbox changes nothing for the others.
         let addresses = Ipv4Net::aggregate(&[own, &[range.0]].concat());
         Self {
             addresses,
             name_servers,
+            private_ranges: private_ranges.to_vec(),
         }
+    }
+
+    /// Counts the rules of [`build_host_rules`]. A table with another number is replaced.
+    pub(super) fn count_host_rules(&self) -> usize {
+        9 + self.name_servers.len()
     }
 }
 
@@ -42,21 +52,27 @@ pub(super) fn build_removal(table: &str) -> String {
     format!("add table ip {table}\ndelete table ip {table}\n")
 }
 
-fn list_forbidden(network: Network) -> String {
-    let private = match network {
-        Network::PrivateNat => &[],
-        Network::Nat | Network::None => PRIVATE_NETWORKS,
-    };
-    let ranges = UNREACHABLE.iter().chain(private);
-    Vec::from_iter(ranges.map(|(first, prefix)| format!("{first}/{prefix}"))).join(", ")
+fn list_forbidden(network: Network, host: &HostFacts) -> Vec<Ipv4Net> {
+    let to_net = |&(first, prefix): &Ipv4Range| Ipv4Net::new_assert(first, prefix as u8);
+    let mut ranges = Vec::from_iter(UNREACHABLE.iter().map(to_net));
+    if network != Network::PrivateNat {
+        ranges.extend(PRIVATE_NETWORKS.iter().map(to_net));
+        ranges.extend(&host.private_ranges);
+    }
+    // `nft` refuses a set whose ranges overlap.
+    Ipv4Net::aggregate(&ranges)
+}
+
+fn join_ranges(ranges: &[Ipv4Net]) -> String {
+    Vec::from_iter(ranges.iter().map(Ipv4Net::to_string)).join(", ")
 }
 
 /// Translates the inner address to the router's, and refuses forbidden destinations.
 ///
 /// DNS for a forbidden address goes to the resolver: a checkpoint may name another host's server.
 pub(super) fn build_router_rules(network: Network, host: &HostFacts) -> String {
-    let forbidden = list_forbidden(network);
-    let own = Vec::from_iter(host.addresses.iter().map(Ipv4Net::to_string)).join(", ");
+    let forbidden = join_ranges(&list_forbidden(network, host));
+    let own = join_ranges(&host.addresses);
     let allow = |server| format!("ip daddr {server} {DNS} accept");
     let name_servers = Vec::from_iter(host.name_servers.iter().map(allow)).join("\n");
     let removal = build_removal("tidepool");
@@ -92,17 +108,14 @@ pub(super) fn build_router_rules(network: Network, host: &HostFacts) -> String {
 
 /// Lists the addresses that no rule of a filtered sandbox opens.
 pub(super) fn list_closed(network: Network, host: &HostFacts) -> Vec<Ipv4Net> {
-    let listed = format!("{}, {GATEWAY}/30", list_forbidden(network));
-    let listed = listed
-        .split(", ")
-        .map(|net| net.parse::<Ipv4Net>().expect("a constant"));
-    Ipv4Net::aggregate(&listed.chain(host.addresses.iter().copied()).collect())
+    let inner = vec![Ipv4Net::new_assert(GATEWAY, 30)];
+    Ipv4Net::aggregate(&[list_forbidden(network, host), inner, host.addresses.clone()].concat())
 }
 
 /// Ends all traffic in the router. UDP goes to a closed port, so that its sender gives up at once.
 /// The gate's copy of a SYN has the sandbox's address, and may reach only the router itself.
 pub(super) fn build_filter_rules(closed: &[Ipv4Net]) -> String {
-    let closed = Vec::from_iter(closed.iter().map(Ipv4Net::to_string)).join(", ");
+    let closed = join_ranges(closed);
     let removal = build_removal("tidepool");
     format!(
         r#"{removal}table ip tidepool {{
@@ -134,8 +147,19 @@ pub(super) fn build_filter_rules(closed: &[Ipv4Net]) -> String {
 }
 
 /// Translates the router's address to the host's. Also closes those addresses of the host that the
-/// router does not know yet.
-pub(super) fn build_host_rules(table: &str, link: &str) -> String {
+/// router does not know yet, and forbidden addresses that the host has made of public addresses.
+pub(super) fn build_host_rules(
+    table: &str,
+    link: &str,
+    network: Network,
+    host: &HostFacts,
+) -> String {
+    let forbidden = join_ranges(&list_forbidden(network, host));
+    let allow = |server| {
+        let query = "meta l4proto { tcp, udp } ct original proto-dst 53";
+        format!(r#"iifname "{link}" ct original ip daddr {server} {query} accept"#)
+    };
+    let name_servers = Vec::from_iter(host.name_servers.iter().map(allow)).join("\n");
     let removal = build_removal(table);
     format!(
         r#"{removal}table ip {table} {{
@@ -149,6 +173,8 @@ pub(super) fn build_host_rules(table: &str, link: &str) -> String {
                 iifname "{link}" {CLAMP_MSS}
                 oifname "{link}" {CLAMP_MSS}
                 iifname "{link}" oifname "{LINK_PREFIX}*" drop
+                {name_servers}
+                iifname "{link}" ip daddr {{ {forbidden} }} drop
                 oifname "{link}" ct state established,related accept
                 oifname "{link}" drop
             }}
@@ -159,4 +185,37 @@ pub(super) fn build_host_rules(table: &str, link: &str) -> String {
         }}
         "#
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn platform_server_of_azure_is_closed_but_for_names() {
+        let server = Ipv4Addr::new(168, 63, 129, 16);
+        let host = HostFacts::new(&[], LinkRange::default(), vec![server], &[]);
+        for network in [Network::Nat, Network::PrivateNat] {
+            assert!(list_closed(network, &host).contains(&Ipv4Net::from(server)));
+            for rules in [
+                build_router_rules(network, &host),
+                build_host_rules("t", "l", network, &host),
+            ] {
+                let forward = rules.split_once("chain through").unwrap().1.lines();
+                let lines = Vec::from_iter(forward.filter(|line| line.contains("168.63.129.16")));
+                assert_eq!(lines.len(), 2, "{rules}");
+                assert!(lines[0].ends_with(" 53 accept") && lines[1].ends_with(" drop"));
+            }
+        }
+    }
+
+    #[test]
+    fn count_of_host_rules_equals_their_text() {
+        for servers in [vec![], vec![Ipv4Addr::new(192, 0, 2, 1)]] {
+            let host = HostFacts::new(&[], LinkRange::default(), servers, &[]);
+            let rules = build_host_rules("t", "l", Network::Nat, &host);
+            let count = rules.lines().filter(|line| line.contains("ifname")).count();
+            assert_eq!(count, host.count_host_rules());
+        }
+    }
 }

@@ -10,12 +10,13 @@ use super::host_routes::{HostRoutes, list_sandbox_links};
 use super::nat::{CLAIMS_DIR, Route};
 use super::resolver::Resolver;
 use super::router::Router;
-use super::rules::{HOST_RULES, HostFacts, build_filter_rules, build_router_rules, list_closed};
+use super::rules::{HostFacts, build_filter_rules, build_router_rules, list_closed};
 use super::{forwarding, resolv_conf};
-use crate::config::{Network, SandboxName};
+use crate::config::{Network, RuntimeConfig, SandboxName};
 use crate::error::{Result, SandboxError};
 use crate::link_range::LinkRange;
 use crate::resources::record::{Record, Records};
+use ipnet::Ipv4Net;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -33,6 +34,7 @@ type SharedRoute = Arc<AsyncMutex<Option<ServedRoute>>>;
 
 pub(crate) struct Networks {
     range: LinkRange,
+    private_ranges: Vec<Ipv4Net>,
     routes: Mutex<BTreeMap<SandboxName, SharedRoute>>,
     /// Held during a change of the settings that all routes share.
     changing_host: AsyncMutex<()>,
@@ -41,7 +43,7 @@ pub(crate) struct Networks {
 
 struct ServedRoute {
     route: Route,
-    /// The facts behind the router's rules, if this daemon has set them.
+    /// The facts behind the rules, if this daemon has set them.
     facts: Option<HostFacts>,
     resolver: Option<Resolver>,
     is_filtered: bool,
@@ -74,10 +76,10 @@ impl ServedRoute {
                 None => build_router_rules(self.route.network, facts),
             };
             self.route.set_router_rules(&rules).await?;
+            self.route.set_host_rules(facts).await?;
             self.facts = Some(facts.clone());
-        }
-        if ruleset.count_rules(&self.route.table) != HOST_RULES {
-            self.route.set_host_rules().await?;
+        } else if ruleset.count_rules(&self.route.table) != facts.count_host_rules() {
+            self.route.set_host_rules(facts).await?;
         }
         if self.resolver.is_none() {
             self.resolver =
@@ -89,9 +91,10 @@ impl ServedRoute {
 
 impl Networks {
     /// Adopts the routes of an earlier daemon, and starts the task. It ends with the result.
-    pub(crate) async fn start(range: LinkRange, records: &Records) -> Result<Arc<Self>> {
+    pub(crate) async fn start(config: &RuntimeConfig, records: &Records) -> Result<Arc<Self>> {
         let this = Arc::new(Self {
-            range,
+            range: config.link_range,
+            private_ranges: config.private_ranges.clone(),
             routes: Mutex::default(),
             changing_host: AsyncMutex::default(),
             problems: Mutex::default(),
@@ -155,7 +158,8 @@ impl Networks {
     }
 
     fn gather_facts(&self, host: &HostRoutes) -> HostFacts {
-        HostFacts::new(&host.own, self.range, resolv_conf::list_remote_servers())
+        let name_servers = resolv_conf::list_remote_servers();
+        HostFacts::new(&host.own, self.range, name_servers, &self.private_ranges)
     }
 
     /// Makes the host forward for sandboxes. Returns its iptables as they were before.

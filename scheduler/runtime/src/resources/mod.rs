@@ -53,7 +53,7 @@ impl Resources {
         let state_dir = config.state_dir.clone();
         Ok(Self {
             inits: blocking(move || Inits::open(&state_dir)).await?,
-            networks: Networks::start(config.link_range, &records).await?,
+            networks: Networks::start(&config, &records).await?,
             cgroups: Cgroups::find()?,
             creating_cgroups: Arc::default(),
             claimed: broadcast::Sender::new(UNREAD_CLAIMS),

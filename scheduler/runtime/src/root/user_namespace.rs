@@ -24,6 +24,12 @@ pub(crate) fn create(ids: IdRange) -> Result<OwnedFd> {
     let child = NamespaceProcess::start(ids, &report).context(cannot_create)?;
     drop(report);
     let error = read_errno(&mut created).context(cannot_create)?;
+    if error == libc::ENOSPC {
+        return Err(SandboxError::Exhausted(
+            "the kernel allows no more user namespaces; raise the sysctl user.max_user_namespaces"
+                .into(),
+        ));
+    }
     if error != 0 {
         return Err(io::Error::from_raw_os_error(error)).context(cannot_create);
     }

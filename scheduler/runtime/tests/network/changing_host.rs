@@ -156,6 +156,38 @@ async fn flushed_firewall_leaves_the_host_closed_and_the_way_out_comes_back() {
     assert!(!sh("nft list ruleset; iptables-legacy -S").contains("tpo"));
 }
 
+/// kube-proxy translates the address of a Service in this way.
+#[tokio::test]
+async fn public_address_is_private_if_the_host_translates_it_or_its_operator_says_so() {
+    if !enter_own_network() {
+        return;
+    }
+    let (mut host, _outside) = (Host::new().await, Outside::new());
+    sh("nft -f - <<<'table ip services { chain c { type nat hook prerouting priority -100
+        ip daddr 203.0.113.1 dnat to 10.99.255.2; ip daddr 203.0.113.0/24 dnat to 198.51.100.2; }; }'");
+    let config = RuntimeConfig {
+        cgroup_parent: host.cgroup_parent.clone(),
+        private_ranges: ["203.0.113.128/25", "10.1.0.0/16"]
+            .map(|r| r.parse().unwrap())
+            .into(),
+        ..RuntimeConfig::new(host.dir.path().join("run"), host.dir.path().join("state"))
+    };
+    host.runtime = common::open_containers(config).await.expect("started");
+    let private = SandboxSpec {
+        network: Network::PrivateNat,
+        ..common::spec()
+    };
+    let (_, trusted) = host.sandbox_with("trusted", &private).await;
+    let (_, plain) = host.sandbox_with("plain", &with_network()).await;
+    let connect = |address: &str| CONNECT.replace("198.51.100.2", address);
+    eventually(&plain, &connect("203.0.113.2")).await;
+    for address in ["203.0.113.1", "203.0.113.129"] {
+        eventually(&trusted, &connect(address)).await;
+        let said = output(&plain, &format!("{} 2>&1 || true", connect(address))).await;
+        assert!(said.contains("timed out"), "{address}: {said}");
+    }
+}
+
 #[tokio::test]
 async fn names_resolve_by_the_hosts_present_servers_and_without_a_daemon() {
     if !enter_own_network() {

@@ -367,7 +367,10 @@ impl Exec {
     }
 
     fn create_spool(&self) -> OutputSpool {
-        let (dir, kept) = (self.host.state.root(), self.host.limits.kept_disk_bytes);
+        let (dir, kept) = (
+            self.host.state.root(),
+            self.host.limits.count_reserved_disk(),
+        );
         OutputSpool::new(dir.to_owned(), kept)
     }
 

@@ -90,7 +90,12 @@ async fn run_job(
         Err(SandboxError::Refused { text, .. }) => return Ok(Outcome::Refused(text)),
         job => job?,
     };
-    let spool = || OutputSpool::new(host.state.root().to_owned(), host.limits.kept_disk_bytes);
+    let spool = || {
+        OutputSpool::new(
+            host.state.root().to_owned(),
+            host.limits.count_reserved_disk(),
+        )
+    };
     let (mut stdout, mut stderr) = (spool(), spool());
     let status = loop {
         match job.events.recv().await {

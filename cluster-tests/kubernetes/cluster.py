@@ -77,22 +77,29 @@ class Cluster:
         for node in range(3):
             self.control("start", node)
         for number in range(3):
-            path = self.directory / f"volume-{number}"
-            path.mkdir()
-            spec = {
-                "capacity": {"storage": "100Gi"},
-                "accessModes": ["ReadWriteOnce"],
-                "local": {"path": str(path)},
-                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [
-                    {"key": "kubernetes.io/hostname", "operator": "In", "values": ["node1"]}
-                ]}]}},
-            }  # fmt: skip
-            volume = {
-                "apiVersion": "v1",
-                "kind": "PersistentVolume",
-                "metadata": {"name": path.name},
-            }
-            self.kubectl("create -f -", json.dumps(volume | {"spec": spec}))
+            self.add_volume(f"volume-{number}", "", ["node1"])
+
+    def add_volume(self, name: str, storage_class: str, nodes: list[str]) -> None:
+        (self.directory / name).mkdir()
+        term = {"key": "kubernetes.io/hostname", "operator": "In", "values": nodes}
+        spec = {
+            "capacity": {"storage": "100Gi"},
+            "accessModes": ["ReadWriteOnce"],
+            "storageClassName": storage_class,
+            "local": {"path": str(self.directory / name)},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [term]}]}},
+        }
+        self.create("PersistentVolume", name, spec)
+
+    def create(self, kind: str, name: str, spec: object) -> None:
+        document = {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
+        self.kubectl("create -f -", json.dumps(document))
+
+    def run_shell(self, node: int, script: str) -> str:
+        return self.control("run", node, "bash", "-ec", script)
+
+    def list_nodes(self) -> list[int]:
+        return sorted(int(file.parent.name) for file in self.directory.glob("[1-9]/cgroups"))
 
     def show_logs(self) -> None:
         with suppress(StepError):

@@ -1,4 +1,4 @@
-"""Runs all steps on a new Kubernetes, and prints one line of JSON. See docs/contributing.md."""
+"""Runs the steps on a new Kubernetes, and prints one line of JSON. See docs/contributing.md."""
 
 import json
 import signal
@@ -6,14 +6,37 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 
+import platforms
 from cluster import HERE, Cluster, StepError
-from steps import STEPS, Steps, expect
+from steps import Steps, expect
 
 OPS = HERE.parents[1] / "ops"
 # Kubelets and kube-proxy set these unless they are kept from it.
 SETTINGS = ["vm/overcommit_*", "vm/panic*", "kernel/panic*", "kernel/keys/*", "net/ipv4/ip_forward"]
+# Each step needs only the first. It finds the nodes 1 and 2 healthy, and leaves them so.
+STEPS: list[Callable[[Steps], None]] = [
+    Steps.install,
+    platforms.closed_services,
+    platforms.separate_store_nodes,
+    Steps.upgrade,
+    platforms.upgrade_with_store_pod_down,
+    Steps.deleted_pod,
+    Steps.deleted_pod_without_successor,
+    Steps.drain,
+    platforms.drain_after_first_sandbox,
+    platforms.drain_without_budget,
+    platforms.full_disk,
+    platforms.microvm,
+    Steps.new_node,
+    platforms.two_cordons,
+    Steps.lost_node,
+    Steps.deleted_store,
+    Steps.wrong_pod,
+    Steps.reinstall,
+]
 
 
 def read_settings() -> dict[Path, str]:
@@ -33,10 +56,10 @@ def prepare(directory: Path, binaries: Path) -> None:
     subprocess.run(["tar", "-cf", directory / "debian.tar", "-C", root, "."], check=True)
 
 
-def run_steps(cluster: Cluster) -> dict[str, object]:
+def run_steps(cluster: Cluster, names: list[str]) -> dict[str, object]:
     steps, settings, seconds, failure = Steps(cluster), read_settings(), {}, None
     try:
-        for step in STEPS:
+        for step in [step for step in STEPS if step.__name__ in names]:
             print(f"kubernetes: {step.__name__}", file=sys.stderr)
             began = time.monotonic()
             step(steps)
@@ -64,15 +87,23 @@ def run_steps(cluster: Cluster) -> dict[str, object]:
     }
 
 
-def main(binaries: Path) -> int:
+def main(binaries: Path, chosen: list[str]) -> int:
+    known = [step.__name__ for step in STEPS]
+    if unknown := set(chosen) - set(known):
+        print(f"no step {min(unknown)}; choose among: {' '.join(known)}", file=sys.stderr)
+        return 2
+    names = ["install", *(chosen or known)]
+    if "microvm" in names and not (binaries / "tidepool-guest").exists():
+        print(f"the step microvm needs tidepool-guest in {binaries}", file=sys.stderr)
+        return 2
     # Unwinding ends the nodes.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="tp-kube-", dir="/var/tmp") as directory:
         prepare(Path(directory), binaries)
-        summary = run_steps(Cluster(Path(directory), binaries))
+        summary = run_steps(Cluster(Path(directory), binaries), names)
     print(json.dumps(summary))
     return 0 if summary["passed"] else 1
 
 
 if __name__ == "__main__":
-    sys.exit(main(Path(sys.argv[1])))
+    sys.exit(main(Path(sys.argv[1]), sys.argv[2:]))

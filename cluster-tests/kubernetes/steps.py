@@ -1,4 +1,4 @@
-"""The events that a cluster has to outlive. The first node has the store, the second the faults."""
+"""The events that a cluster has to outlive. The first node has the store, the others the faults."""
 
 import json
 import re
@@ -14,12 +14,18 @@ from load import Agent
 MANUAL = HERE.parents[1] / "docs/kubernetes.md"
 # Nodes share this machine's processes, which a daemon tells apart by the path of its state.
 STATE = {"name": "TIDEPOOL_STATE_DIR", "value": "/var/lib/tidepool/$(NODE_NAME)"}
+HOST_OPTIONS = ["--registries=none", "--forget-after=10s", "--vm-accelerator=tcg"]
 LONG_COMMAND = "echo $RANDOM$RANDOM >/root/began; until rm /root/go; do sleep 0.5; done 2>&-"
 
 
 def expect(subject: str, expected: object, found: object) -> None:
     if expected != found:
         raise StepError(f"{subject}: expected {expected}, found {found}")
+
+
+def expect_text(part: str, text: str) -> None:
+    if part not in text:
+        raise StepError(f"expected {part} in: {text}")
 
 
 class Steps:
@@ -34,22 +40,18 @@ class Steps:
         return self.cluster.control("run", 0, "bash", "-ec", "".join([first, *more]))
 
     def write_values(self, *options: str) -> None:
+        store = {"nodeSelector": {"kubernetes.io/hostname": "node1"}, "separateNodes": False}
         host = {"env": [STATE], "sandboxMemory": "2Gi", "nodeSelector": {"pool": "sandboxes"}}
         values = {
             "image": {"pullPolicy": "Never"},
-            "store": {"nodeSelector": {"kubernetes.io/hostname": "node1"}, "args": options},
-            "host": host
-            | {
-                "args": [
-                    "--registries=none",
-                    "--forget-after=10s",
-                    *options,
-                ]
-            },
+            "store": store | {"args": options},
+            "host": host | {"args": [*HOST_OPTIONS, *options]},
         }
         (self.cluster.directory / "values.yaml").write_text(json.dumps(values))
 
-    def wait_for_health(self, *nodes: int) -> None:
+    def wait_for_health(self) -> None:
+        nodes = self.cluster.list_nodes()
+
         def is_healthy() -> bool:
             hosts = sorted((h["name"], h["state"]) for h in self.cluster.operate("host list"))
             expect("the hosts", [(f"node{node}", "active") for node in nodes], hosts)
@@ -66,6 +68,11 @@ class Steps:
 
     def list_places(self) -> list[Any]:
         return [sandbox.get("host") for sandbox in self.cluster.operate("sandbox list")]
+
+    def empty_node(self, node: int) -> None:
+        for agent in self.agents:
+            self.cluster.operate(f"sandbox move search~{agent.name} node1")
+        wait_until("it has no anchor", lambda: not self.cluster.list_pods("anchor", node))
 
     def move_agents(self, node: int) -> None:
         for agent in self.agents[1:]:
@@ -96,18 +103,20 @@ class Steps:
         pids = [list(agent.list_copies()) for agent in self.agents]
         with self.expect_no_failover():
             yield
-            self.wait_for_health(1, 2)
+            self.wait_for_health()
         expect("the processes", pids, [list(agent.list_copies()) for agent in self.agents])
 
     def install(self) -> None:
         self.cluster.start()
         self.write_values()
         self.run_manual("Install")
+        log = self.cluster.kubectl(f"logs {self.cluster.list_pods('host', 2)[0]}")
+        expect_text("sandbox: restored", log)
         self.cluster.token = self.run_manual("Hand out a token").split()[-1]
         service = self.cluster.kubectl("get service tidepool -o jsonpath={.spec.clusterIP}")
         self.cluster.use(f"--hosts {service}:7440 image import debian debian.tar", node=1)
         self.agents = [Agent(self.cluster, f"agent-{number}") for number in range(3)]
-        self.wait_for_health(1, 2)
+        self.wait_for_health()
         self.move_agents(2)
 
     def upgrade(self) -> None:
@@ -125,12 +134,13 @@ class Steps:
             self.cluster.kubectl(f"delete {self.cluster.list_pods('host', 2)[0]}")
 
     def deleted_pod_without_successor(self) -> None:
+        self.move_agents(2)
         self.cluster.kubectl("label node node2 pool-")
         wait_until("its sandboxes have left", lambda: self.list_places() == ["node1"] * 3)
         self.wait_for_turns()
         expect("the copies, with the frozen one", 2, len(self.agents[-1].list_copies()))
         self.cluster.kubectl("label node node2 pool=sandboxes")
-        self.wait_for_health(1, 2)
+        self.wait_for_health()
         wait_until("the old copy is gone", lambda: len(self.agents[-1].list_copies()) == 1)
 
     def drain(self) -> None:
@@ -139,53 +149,49 @@ class Steps:
             self.run_manual("Take a node out")
             expect("sandboxes on the drained node", 0, self.list_places().count("node2"))
         self.cluster.kubectl("uncordon node2")
-        self.wait_for_health(1, 2)
-
-    def lost_node(self) -> None:
-        self.move_agents(2)
-        self.cluster.control("kill", 2)
-        self.wait_for_health(1)
-        self.cluster.kubectl("delete node node2")
+        self.wait_for_health()
 
     def new_node(self) -> None:
-        self.cluster.control("start", 3)
-        self.wait_for_health(1, 3)
+        if 3 not in self.cluster.list_nodes():
+            self.cluster.control("start", 3)
+        self.wait_for_health()
         self.move_agents(3)
+
+    def lost_node(self) -> None:
+        self.new_node()
+        self.cluster.control("kill", 3)
+        self.wait_for_health()
+        self.cluster.kubectl("delete node node3")
 
     def deleted_store(self) -> None:
         self.cluster.kubectl("delete pods -l app.kubernetes.io/component=store")
-        self.wait_for_health(1, 3)
+        self.wait_for_health()
 
     def reinstall(self) -> None:
         """The store's nodes all get new addresses."""
         self.cluster.control("run", 0, "helm", "uninstall", "tidepool", "-n", "tidepool")
         wait_until("all pods are gone", lambda: not self.cluster.kubectl("get pods -o name"))
         self.run_manual("Install")
-        self.wait_for_health(1, 3)
+        self.wait_for_health()
 
     def wrong_pod(self) -> None:
-        """A pod without one of the chart's settings names it."""
+        """On a new node, a pod without a setting of the chart names it and starts no daemon."""
         template = json.loads(self.cluster.kubectl("get daemonset tidepool-host -o json"))
-        spec = template["spec"]["template"]["spec"] | {"restartPolicy": "Never"}
-        spec["containers"][0] |= {"args": ["--check"], "ports": [], "resources": {}}
+        spec = template["spec"]["template"]["spec"] | {
+            "restartPolicy": "Never",
+            "nodeName": "node2",
+        }
+        [container] = spec["containers"]
+        container |= {"ports": [], "resources": {}, "readinessProbe": None}
+        container["env"][-1] = STATE | {"value": "/var/lib/tidepool/new"}
+        [networks] = [volume for volume in spec["volumes"] if volume["name"] == "netns"]
+        networks["hostPath"]["path"] = "/run/new-netns"
+        read_code = "get pod wrong -o jsonpath={..terminated.exitCode}"
         for setting in ["hostPID", "hostNetwork"]:
-            pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "wrong"}}
-            self.cluster.kubectl("create -f -", json.dumps(pod | {"spec": spec | {setting: False}}))
-            wait_until("it has spoken", lambda: self.cluster.kubectl("logs wrong"))
-            said = self.cluster.kubectl("logs --follow wrong")
-            expect(f"{setting} in {said}", True, setting in said)
+            self.cluster.create("Pod", "wrong", spec | {setting: False})
+            wait_until("it has ended", lambda: self.cluster.kubectl(read_code))
+            said = self.cluster.kubectl("logs wrong")
+            expect_text(f"warning: its pod lacks `{setting}", said)
+            expect_text("host.requireCheck", said)
+            expect("its exit code", "12", self.cluster.kubectl(read_code))
             self.cluster.kubectl("delete pod wrong")
-
-
-STEPS = [
-    Steps.install,
-    Steps.upgrade,
-    Steps.deleted_pod,
-    Steps.deleted_pod_without_successor,
-    Steps.drain,
-    Steps.lost_node,
-    Steps.new_node,
-    Steps.deleted_store,
-    Steps.wrong_pod,
-    Steps.reinstall,
-]

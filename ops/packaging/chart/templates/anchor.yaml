@@ -1,15 +1,18 @@
 {{- $labels := include "tidepool.labels" (list . "anchor") }}
+{{- $wait := int (.Values.anchor).maxWaitSeconds }}
 # A host keeps one such pod on its node while it has sandboxes.
 apiVersion: v1
 kind: PodTemplate
 metadata:
   name: {{ .Release.Name }}-anchor
+  annotations: {tidepool/anchor: finalizer}
 template:
   metadata:
     labels: {{ $labels }}
   spec:
     automountServiceAccountToken: false
-    terminationGracePeriodSeconds: 0
+    # As the first process of its pod, `sleep` ignores SIGTERM.
+    terminationGracePeriodSeconds: {{ $wait }}
     priorityClassName: {{ quote .Values.host.priorityClassName }}
     imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
     tolerations: {{ toJson .Values.host.tolerations }}
@@ -24,6 +27,7 @@ template:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
           capabilities: {drop: [ALL]}
+{{- if not $wait }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -34,3 +38,4 @@ spec:
   minAvailable: 100000
   selector:
     matchLabels: {{ $labels }}
+{{- end }}

@@ -5,6 +5,14 @@
 {{- with $host.sandboxMemory }}
 {{- $resources = merge $resources (dict "requests" (dict "memory" .)) }}
 {{- end }}
+{{- $private := $host.privateRanges | default list }}
+{{- if .Capabilities.APIVersions.Has "networking.k8s.io/v1/ServiceCIDR" }}
+{{- range (lookup "networking.k8s.io/v1" "ServiceCIDR" "" "").items }}
+{{- range .spec.cidrs }}
+{{- if not (contains ":" .) }}{{ $private = append $private . }}{{ end }}
+{{- end }}
+{{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -30,7 +38,7 @@ spec:
         - name: host
           image: {{ include "tidepool.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command: [tidepool-host]
+          command: [sh, -c, {{ .Files.Get "start-host.sh" | quote }}, sh]
           args:
             - --host-name=$(NODE_NAME)
             - --listen=$(NODE_IP):{{ $host.ports.api }}
@@ -50,12 +58,19 @@ spec:
             {{- if ne $host.imageFetch "all" }}
             - --image-fetch={{ $host.imageFetch }}
             {{- end }}
+            {{- if ne ($host.isolation | default "container") "container" }}
+            - --isolation={{ $host.isolation }}
+            {{- end }}
+            {{- range uniq $private }}
+            - --private-range={{ . }}
+            {{- end }}
             {{- range $host.args }}
             - {{ quote . }}
             {{- end }}
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
+            - {name: REQUIRE_CHECK, value: {{ $host.requireCheck | toString | quote }}}
             {{- range $host.env }}
             - {{ toJson . }}
             {{- end }}

@@ -10,7 +10,7 @@ kind: Role
 metadata:
   name: {{ $name }}
 rules:
-  - {apiGroups: [""], resources: [pods], verbs: [get, create, delete]}
+  - {apiGroups: [""], resources: [pods], verbs: [get, create, patch, delete]}
   - {apiGroups: [""], resources: [podtemplates], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -33,3 +33,15 @@ metadata:
   name: {{ .Release.Namespace }}-{{ $name }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ .Release.Namespace }}-{{ $name }}}
 subjects: {{ toJson $subjects }}
+{{- if hasPrefix "system-" (toString .Values.host.priorityClassName) }}
+---
+# GKE admits pods of a system's class only in a namespace that has a quota for that class.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: {{ $name }}
+spec:
+  scopeSelector:
+    matchExpressions:
+      - {scopeName: PriorityClass, operator: In, values: [{{ quote .Values.host.priorityClassName }}]}
+{{- end }}

@@ -31,7 +31,25 @@ spec:
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       nodeSelector: {{ toJson .Values.store.nodeSelector }}
       tolerations: {{ toJson .Values.store.tolerations }}
+      {{- if ne (toString .Values.store.separateNodes) "false" }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{ $labels }}
+      {{- end }}
       topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          {{- if .Values.store.separateZones }}
+          whenUnsatisfiable: DoNotSchedule
+          minDomains: 3
+          {{- else }}
+          whenUnsatisfiable: ScheduleAnyway
+          {{- end }}
+          labelSelector:
+            matchLabels: {{ $labels }}
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
           whenUnsatisfiable: DoNotSchedule

@@ -49,6 +49,7 @@ fn compile_all() -> Result<(), String> {
     for (form, source) in sources
         .into_iter()
         .chain([("KERNEL_STATE", "bpf/kernel_state.bpf.c")])
+        .chain([("TOUCHES", "bpf/touches.bpf.c")])
     {
         let object = out.join(format!("{form}.o"));
         compile(&clang, form, source, &object)?;

@@ -27,6 +27,7 @@ RATIOS = {
     "group_fork_ratio": ("group_fork_ms", "group_start_ms"),
     "group_clean_turn_ratio": ("group_clean_turn_three_ms", "group_clean_turn_one_ms"),
     "volume_attach_ratio": ("volume_attach_large_ms", "volume_attach_small_ms"),
+    "untouched_turn_ratio": ("untouched_turn_worst_ms", "dumped_turn_worst_ms"),
     # Speeds, so here more is better.
     "upload_ratio": ("upload_mb_per_s", "synced_copy_mb_per_s"),
     "idle_turn_speedup_postgres": ("idle_turn_postgres_before_ms", "idle_turn_postgres_ms"),

@@ -49,10 +49,10 @@ PROGRAMS = {
 }
 
 
-def start_program(api: Api, name: str) -> None:
+def start_program(api: Api, name: str, **options: object) -> None:
     program = PROGRAMS[name]
     wait = f"until {program.check}; do [ $SECONDS -lt 150 ] || exit 1; sleep 0.3; done"
-    api.create(name, "programs")
+    api.create(name, "programs", **options)
     api.exec(name, "bash", "-ec", f"{program.start}\n{wait}")
 
 

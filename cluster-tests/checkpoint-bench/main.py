@@ -14,6 +14,7 @@ parts:
   image      a new sandbox on a host that lacks its image of 1 GB, beside `tar x`
   upload     1 GB of random bytes with the commit, beside a synced copy
   idle       `true` beside PostgreSQL, Vite and Chromium, on an earlier daemon and on this one
+  untouched  the same turns with --skip-untouched-servers, and an agent's session beside Vite
   workspace  rollback, fork, restore and a row's update with 1 GB of files, beside a hundredth
   group      a fork of three services beside their start; a clean turn beside that of one;
              a new sandbox with a volume of 1 GB, beside one of 10 MB
@@ -36,6 +37,7 @@ from pathlib import Path
 import file_parts
 import group_part
 import memory_parts
+import untouched_part
 import volume_part
 import workspace_part
 from figures import Figures
@@ -49,7 +51,7 @@ from workload import build_root
 OPS = Path(__file__).resolve().parents[2] / "ops"
 EARLIER_RELEASE = "b337477"
 PARTS = ["small", "1gib", "durable", "fork", "forks", "create", "image", "upload", "idle"]
-PARTS += ["workspace", "group"]
+PARTS += ["untouched", "workspace", "group"]
 
 
 def parse_options() -> argparse.Namespace:
@@ -99,8 +101,9 @@ def build_binaries() -> Path:
 
 def prepare_inputs(options: argparse.Namespace) -> None:
     """Builds everything that the chosen parts need and no option names."""
-    if "idle" in options.parts:
+    if {"idle", "untouched"} & set(options.parts):
         options.programs_root = options.programs_root or ask_script("rootfs", "programs")
+    if "idle" in options.parts:
         if options.no_before:
             options.before = None
         elif not options.before:
@@ -132,6 +135,9 @@ def measure(name: str, part: Part, options: argparse.Namespace) -> None:
         "upload": file_parts.measure_upload,
         "idle": lambda part: measure_idle_turns(
             part, options.programs_root, options.before, options.programs
+        ),
+        "untouched": lambda part: untouched_part.measure_untouched_turns(
+            part, options.programs_root, options.programs
         ),
         "workspace": lambda part: workspace_part.measure_workspaces(
             part, options.workspace_root, options.workspace_files

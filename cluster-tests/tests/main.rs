@@ -38,5 +38,6 @@ mod separate_store;
 mod spares;
 mod startup;
 mod terminals;
+mod untouched_servers;
 mod upgrade;
 mod volumes;

@@ -1,4 +1,4 @@
-// The kernel types that the programs of effects.bpf.c read, with only the fields that they use.
+// The kernel types that the programs read, with only the fields that they use.
 //
 // `preserve_access_index` makes every access a CO-RE relocation: the loader takes the offsets from
 // the running kernel. So the build needs no vmlinux.h, only the kernel's user-space headers.
@@ -86,12 +86,42 @@ struct thread_info {
 	u32 status;
 };
 
+struct vfsmount {
+	struct super_block *mnt_sb;
+	int mnt_flags;
+};
+
+struct path {
+	struct vfsmount *mnt;
+	struct dentry *dentry;
+};
+
+struct fs_struct {
+	struct path pwd;
+};
+
+struct proto_ops {
+	int family;
+};
+
+struct socket {
+	short type;
+	const struct proto_ops *ops;
+};
+
+struct qstr {
+	const unsigned char *name;
+};
+
 struct file {
+	struct path f_path;
+	void *private_data;
 	unsigned int f_mode;
 	struct inode *f_inode;
 };
 
 struct dentry {
+	struct qstr d_name;
 	struct dentry *d_parent;
 	struct inode *d_inode;
 	union {
@@ -129,6 +159,7 @@ struct task_struct {
 	void *stack;
 	struct restart_block restart_block;
 	struct files_struct *files;
+	struct fs_struct *fs;
 	struct signal_struct *signal;
 	struct hlist_node pid_links[4];
 	struct thread_info thread_info;
@@ -169,6 +200,7 @@ struct pt_regs {
 
 struct super_block {
 	u32 s_dev;
+	unsigned long s_magic;
 };
 
 struct inode {
@@ -178,6 +210,13 @@ struct inode {
 	unsigned int i_nlink;
 	struct hlist_head i_dentry;
 	u32 i_generation;
+	u32 i_rdev;
+};
+
+struct proc_inode {
+	struct pid *pid;
+	struct ctl_table_header *sysctl;
+	struct inode vfs_inode;
 };
 
 struct address_space {

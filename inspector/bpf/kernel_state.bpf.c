@@ -9,19 +9,6 @@ struct task_struct___creds {
 	const void *cred;
 	const void *real_cred;
 };
-struct super_block___kind {
-	unsigned long s_magic;
-};
-struct inode___device {
-	u32 i_rdev;
-};
-struct proc_inode {
-	struct pid *pid;
-	struct inode vfs_inode;
-};
-struct vfsmount {
-	struct super_block *mnt_sb;
-};
 #pragma clang attribute pop
 
 #define S_IFCHR 0020000
@@ -59,7 +46,7 @@ static __always_inline int count_act(u32 kind)
 
 static __always_inline u64 magic_of(struct super_block *sb)
 {
-	return ((struct super_block___kind *)sb)->s_magic;
+	return sb->s_magic;
 }
 
 // An overlay writes to another file system, which is judged itself.
@@ -94,7 +81,7 @@ int security_file_open(u64 *ctx)
 {
 	struct file *file = (struct file *)ctx[0];
 	struct inode *inode = file->f_inode;
-	u32 major = ((struct inode___device *)inode)->i_rdev >> 20, type = inode->i_mode & S_IFMT;
+	u32 major = inode->i_rdev >> 20, type = inode->i_mode & S_IFMT;
 	struct proc_inode *of_proc;
 
 	// An ioctl needs no right to write. /dev/null with its kin, and terminals, keep nothing.

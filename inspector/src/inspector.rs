@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use crate::disk_watch::{self, DiskWatch};
 use crate::ebpf::loader::Loader;
 use crate::ebpf::options::InspectorOptions;
 use crate::ebpf::probe_set::ProbeSet;
+use crate::ebpf::touches::TouchProbes;
 use crate::ebpf::waits::WaitReader;
 use crate::effects::{Effects, Mark, SandboxSlot, Target};
 use crate::error::InspectorError;
@@ -23,6 +24,8 @@ use crate::thaw_watch::ThawWatch;
 pub struct Inspector {
     registry: Arc<Mutex<Registry>>,
     fallbacks: Vec<String>,
+    /// Loaded at their first use. The error says why this host cannot have them.
+    touch_probes: OnceLock<Result<Arc<Mutex<TouchProbes>>, String>>,
 }
 
 impl fmt::Debug for Inspector {
@@ -67,6 +70,7 @@ impl Inspector {
             return Ok(Self {
                 registry: Arc::new(Mutex::new(registry)),
                 fallbacks,
+                touch_probes: OnceLock::new(),
             });
         }
         Err(InspectorError::Object("any probe set".into()))
@@ -203,6 +207,25 @@ impl Inspector {
     /// [`InspectorError::NotInSet`] with the `walk` probe set.
     pub fn watch_thaw(&self, slot: SandboxSlot) -> Result<ThawWatch, InspectorError> {
         ThawWatch::begin(&self.registry, slot)
+    }
+
+    /// Loads the probes of [`TouchWatch`](crate::TouchWatch), so that the first watch begins fast.
+    pub fn prepare_touch_watches(&self) {
+        // Each watch reports a failure.
+        let _ = self.load_touch_probes();
+    }
+
+    pub(crate) fn load_touch_probes(&self) -> Result<Arc<Mutex<TouchProbes>>, String> {
+        let load = || {
+            let allowed = self.lock().require_probes("see touches").map(drop);
+            let probes = allowed.and_then(|()| TouchProbes::load()).map_err(|e| {
+                let error = e.describe_briefly();
+                tracing::warn!(error, "cannot watch servers, untouched ones are dumped too");
+                error
+            });
+            probes.map(|probes| Arc::new(Mutex::new(probes)))
+        };
+        self.touch_probes.get_or_init(load).clone()
     }
 
     /// Checks that [`Self::watch_disk`] can work on this host.

@@ -6,6 +6,7 @@
 //!
 //! ```text
 //! summary                  an observation as the capture policy takes it
+//! touch_watch              contacts of dumped processes with anything else
 //! observation              one complete look at a sandbox at a turn boundary
 //! inspector, thaw_watch    the public interface to the probes
 //! disk_watch               the written ranges of a disk
@@ -37,6 +38,7 @@ mod processes;
 mod registry;
 pub mod summary;
 mod thaw_watch;
+mod touch_watch;
 
 pub use disk_watch::DiskWatch;
 pub use ebpf::kernel_watch::KernelWatch;
@@ -57,6 +59,7 @@ pub use processes::tasks::{RanBecause, TaskInfo, TaskRan, TaskTable};
 pub use processes::thaw::{ThawBecause, ThawOutcome, ThawRan};
 pub use registry::Activity;
 pub use thaw_watch::ThawWatch;
+pub use touch_watch::TouchWatch;
 
 /// Memory-backed files, which live in the process image.
 pub mod memory {

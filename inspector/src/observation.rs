@@ -69,6 +69,8 @@ pub struct Observation {
     pub processes: Processes,
     /// For users: `pid comm: event` for each changed process, and a line if the host changed files.
     pub happened: Vec<String>,
+    /// Only files and tasks were read, and all other state is unknown. See [`observe_unless_ran`].
+    pub is_partial: bool,
 }
 
 /// Whether something changed.
@@ -94,15 +96,75 @@ pub fn observe(
     init: u32,
     before: &Baseline,
 ) -> Result<Observation, InspectorError> {
+    let partial = observe_files_and_tasks(inspector, slot, init, before)?;
+    add_surroundings(partial, inspector, slot, init, before)
+}
+
+/// As [`observe`], but reads only files and tasks if a living process is new or may have run. That
+/// alone asks for a dump, which observes the frozen sandbox anyway.
+///
+/// # Errors
+/// As for [`observe`].
+pub fn observe_unless_ran(
+    inspector: &Inspector,
+    slot: SandboxSlot,
+    init: u32,
+    before: &Baseline,
+) -> Result<Observation, InspectorError> {
+    let partial = observe_files_and_tasks(inspector, slot, init, before)?;
+    let seen = &partial.processes;
+    if seen.alive > 0 && (seen.ran, seen.born) != (Some(0), Some(0)) {
+        return Ok(partial);
+    }
+    add_surroundings(partial, inspector, slot, init, before)
+}
+
+fn observe_files_and_tasks(
+    inspector: &Inspector,
+    slot: SandboxSlot,
+    init: u32,
+    before: &Baseline,
+) -> Result<Observation, InspectorError> {
     let tasks = inspector.tasks(slot)?;
     let effects = inspector.take(slot)?;
+    // The `walk` probe set has no events. The tables are enough: events only add tasks that were
+    // born and ended in between.
+    let lost = effects.process_events_lost && inspector.probes() != ProbeSet::Walk;
+    let (processes, mut happened) = compare_processes(&tasks, before.tasks.as_ref(), init, lost);
+    if effects.from_outside {
+        happened.push("something outside of the sandbox touched files of it".to_owned());
+    }
+    let unread = std::io::Error::other("left to the dump");
+    Ok(Observation {
+        files: effects.files,
+        tasks,
+        mark: effects.mark,
+        memory: MemoryFiles::read_with_mounts(init, Err(&unread)),
+        memory_changed: Changed::Unknown,
+        ipc: true,
+        around: Environment::unreadable(&unread),
+        differs: None,
+        processes,
+        happened,
+        is_partial: true,
+    })
+}
+
+fn add_surroundings(
+    partial: Observation,
+    inspector: &Inspector,
+    slot: SandboxSlot,
+    init: u32,
+    before: &Baseline,
+) -> Result<Observation, InspectorError> {
+    let tasks = &partial.tasks;
     let mounts = read_mount_table(init);
     let memory = MemoryFiles::read_with_mounts(init, mounts.as_deref());
     let ipc = inspector.has_ipc_objects(slot, init)?;
 
-    let alive = find_living(&tasks, init);
+    let alive = find_living(tasks, init);
     let mut around = match &mounts {
-        Ok(mounts) => read_environment(init, &tasks, &alive, mounts, before),
+        Ok(mounts) => read_environment(init, tasks, &alive, mounts, before),
         Err(e) => Environment::unreadable(e),
     };
     let ids: BTreeSet<(u32, u32)> = tasks
@@ -113,25 +175,14 @@ pub fn observe(
         .collect();
     let writes = inspector.read_memory_writes(slot, init, ids)?;
     around.objects.extend(writes);
-
-    // The `walk` probe set has no events. The tables are enough: events only add tasks that were
-    // born and ended in between.
-    let lost = effects.process_events_lost && inspector.probes() != ProbeSet::Walk;
-    let (processes, mut happened) = compare_processes(&tasks, before.tasks.as_ref(), init, lost);
-    if effects.from_outside {
-        happened.push("something outside of the sandbox touched files of it".to_owned());
-    }
     Ok(Observation {
         memory_changed: compare_memory(before, &memory, ipc, &around),
         differs: before.around.as_ref().map(|b| around.changes_since(b)),
-        files: effects.files,
-        tasks,
-        mark: effects.mark,
         memory,
         ipc,
         around,
-        processes,
-        happened,
+        is_partial: false,
+        ..partial
     })
 }
 

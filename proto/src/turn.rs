@@ -111,6 +111,8 @@ pub struct Evidence {
 /// Begins the line about processes that the kernel killed for lack of memory.
 const OUT_OF_MEMORY: &str = "out of memory: ";
 const CUT_CALLS: &str = "a freeze cut short ";
+/// Begins the line about servers that ran and were not dumped.
+const KEPT_DUMP: &str = "untouched servers keep their dump";
 /// Begins the line about processes that a checkpoint lacks.
 const LACKS_PROCESSES: &str = "processes: ";
 /// Begins the line about a command that ran again with another result.
@@ -164,6 +166,17 @@ impl Evidence {
     pub fn cut_calls(&self) -> Option<&str> {
         let mut lines = self.processes.iter().map(String::as_str);
         lines.find(|line| line.starts_with(CUT_CALLS))
+    }
+
+    /// Says that servers ran and keep a dump of this age, as a line of `processes`.
+    pub fn describe_kept_dump(age: std::time::Duration) -> String {
+        format!("{KEPT_DUMP} of {:.1} s ago", age.as_secs_f64())
+    }
+
+    /// Returns the line of [`Self::describe_kept_dump`], if this evidence has it.
+    pub fn kept_dump(&self) -> Option<&str> {
+        let mut lines = self.processes.iter().map(String::as_str);
+        lines.find(|line| line.starts_with(KEPT_DUMP))
     }
 
     /// Describes processes that the kernel killed for lack of memory, as a line of `processes`.

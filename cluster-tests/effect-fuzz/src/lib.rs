@@ -12,6 +12,7 @@
 //! - [`recover`]: a second fuzzer, which kills and restores real sandboxes
 //! - [`compare`]: a third one, which compares what a program sees with and without restores
 //! - [`ranges`]: a fourth one, which changes parts of large files
+//! - [`touches`]: a fifth one, which touches a ticking server whose dump turns may keep
 //!
 //! A change is missed if:
 //!
@@ -39,4 +40,5 @@ pub mod rng;
 pub mod run;
 mod sandbox;
 pub mod script;
+pub mod touches;
 pub mod truth;

@@ -12,7 +12,7 @@ use tidepool_effect_fuzz::breaks::Break;
 use tidepool_effect_fuzz::compare::AREAS;
 use tidepool_effect_fuzz::recover::inside;
 use tidepool_effect_fuzz::run::{Counts, Miss, Options, run_seed};
-use tidepool_effect_fuzz::{child, compare, outside, ranges, recover};
+use tidepool_effect_fuzz::{child, compare, outside, ranges, recover, touches};
 use tidepool_inspector::{Inspector, InspectorOptions, ProbeSet};
 use tidepool_inspector_testing::is_inside;
 
@@ -59,6 +59,22 @@ enum Mode {
     /// Change parts of large files, and compare the capture of their changed ranges with a whole
     /// read. Needs root, eBPF and a loop device.
     Ranges(RangesArguments),
+    /// Touch a ticking server in every way, in a sandbox that skips untouched servers, and restore
+    /// it. Needs root, eBPF, runc and CRIU.
+    Touches(TouchesArguments),
+}
+
+#[derive(Debug, clap::Args)]
+struct TouchesArguments {
+    /// Range of seeds, each run in a new sandbox.
+    #[arg(long, value_parser = parse_seeds, default_value = "0..10")]
+    seeds: Range<u64>,
+    /// Least number of turns of each seed. A seed makes every touch equally often, at least once.
+    #[arg(long, default_value_t = 500)]
+    turns: u64,
+    /// Print the result as one line of JSON at the end.
+    #[arg(long)]
+    json: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -160,6 +176,7 @@ fn main() -> ExitCode {
         Some(Mode::Recover(recover)) => run_recover(recover),
         Some(Mode::Compare(compare)) => run_compare(compare),
         Some(Mode::Ranges(ranges)) => run_ranges(ranges),
+        Some(Mode::Touches(touches)) => run_touches(touches),
         None => fuzz(&arguments),
     };
     match found {
@@ -241,6 +258,19 @@ fn run_ranges(arguments: &RangesArguments) -> Result<u64> {
         println!("{} missed in {} turns", counts.missed, counts.turns);
     }
     Ok(counts.missed)
+}
+
+/// Runs the fuzzer of touches. Returns the number of findings.
+fn run_touches(arguments: &TouchesArguments) -> Result<u64> {
+    stop_on_signals(&recover::STOP)?;
+    let report = |finding: &str| println!("FOUND: {finding}");
+    let counts = touches::run(arguments.seeds.clone(), arguments.turns, report)?;
+    if arguments.json {
+        println!("{}", serde_json::to_value(counts)?);
+    } else {
+        println!("{} findings in {} turns", counts.findings, counts.turns);
+    }
+    Ok(counts.findings)
 }
 
 fn print_miss(miss: &Miss) {

@@ -60,6 +60,21 @@ fn changed_memory_is_found() -> Result<()> {
     damage_is_found("memory", ": mapping ")
 }
 
+#[test]
+#[cfg(target_arch = "x86_64")]
+fn no_touch_of_a_ticking_server_keeps_its_dump() -> Result<()> {
+    let (seeds, turns) = if is_long_run() {
+        ("0..10", "500")
+    } else {
+        ("1..2", "1")
+    };
+    let arguments = ["touches", "--json", "--seeds", seeds, "--turns", turns];
+    let run = run_fuzzer(&arguments, "findings")?;
+    ensure!(run.found_nothing, "{}", run.text);
+    ensure!(run.counts["restores"].as_u64() > Some(0), "{}", run.counts);
+    Ok(())
+}
+
 fn run_compare(arguments: &[&str]) -> Result<FuzzerRun> {
     run_fuzzer(&[&["compare", "--json"], arguments].concat(), "findings")
 }

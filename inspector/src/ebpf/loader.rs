@@ -121,7 +121,7 @@ fn create_maps(
 
 /// Aya loads a rejected program again to get the verifier's log, which can take minutes. Without a
 /// log level, the kernel refuses that second call before it verifies anything.
-fn choose_log_level() -> VerifierLogLevel {
+pub(super) fn choose_log_level() -> VerifierLogLevel {
     if tracing::enabled!(tracing::Level::DEBUG) {
         VerifierLogLevel::default()
     } else {
@@ -130,7 +130,7 @@ fn choose_log_level() -> VerifierLogLevel {
 }
 
 /// Maps the failure to load a program to an error of one line. The verifier's text goes to the log.
-fn explain_rejection(program: &str, e: ProgramError) -> InspectorError {
+pub(super) fn explain_rejection(program: &str, e: ProgramError) -> InspectorError {
     let what = format!("the kernel rejects program {program}");
     let ProgramError::LoadError {
         io_error,

@@ -22,4 +22,7 @@ mod readonly_syscalls;
 pub(crate) mod records;
 pub(crate) mod sandbox_table;
 pub(crate) mod syscall_counts;
+#[cfg(target_arch = "x86_64")]
+mod touch_rules;
+pub(crate) mod touches;
 pub(crate) mod waits;

@@ -343,7 +343,7 @@ where
 }
 
 /// Takes a map out of the object, with the type that the caller expects.
-fn take_map<M>(ebpf: &mut Ebpf, name: &str) -> Result<M, InspectorError>
+pub(super) fn take_map<M>(ebpf: &mut Ebpf, name: &str) -> Result<M, InspectorError>
 where
     M: TryFrom<Map, Error = MapError>,
 {

@@ -25,7 +25,7 @@ use self::descriptors::Connections;
 use self::entries::{MAX_ENTRIES, process_key, show_difference};
 use self::mounts::parse_mounts;
 use self::network::{find_outside_connections, read_network};
-use self::objects::ObjectReader;
+use self::objects::{ObjectReader, remove_pending_signals};
 use crate::processes::procfs::{
     is_process_gone, list_other_threads, open_directory, read_link_at, read_mount_table,
 };
@@ -136,6 +136,23 @@ impl Environment {
         let gone = keys.filter(|key| !self.objects.contains_key(*key));
         changes.extend(gone.map(|key| format!("{key} is gone")));
         changes
+    }
+
+    /// Leaves out the signals and descriptors that a server changes by ticking, and that nobody else
+    /// can reach without a report of the [`TouchWatch`](crate::TouchWatch).
+    pub(crate) fn select_reachable(&self) -> Self {
+        const REACHABLE: [&str; 4] = ["socket:", "anon_inode:inotify", "/dev/pt", "/dev/tty"];
+        let is_reachable = |key: &str| match key.split_once(" descriptor ") {
+            Some((_, descriptor)) => REACHABLE.iter().any(|name| descriptor.contains(name)),
+            None => true,
+        };
+        let mut selected = self.clone();
+        selected.objects.retain(|key, _| is_reachable(key));
+        selected
+            .objects
+            .values_mut()
+            .for_each(remove_pending_signals);
+        selected
     }
 
     /// How many mount namespaces the processes are in.

@@ -180,6 +180,15 @@ fn read_process_state(directory: &OwnedFd) -> io::Result<String> {
     ))
 }
 
+/// Removes the pending signals from a state of [`read_process_state`]. Other states stay.
+pub(super) fn remove_pending_signals(state: &mut String) {
+    if let Some((start, rest)) = state.split_once(" signals ")
+        && let Some((_, end)) = rest.split_once(" processors ")
+    {
+        *state = format!("{start} processors {end}");
+    }
+}
+
 /// A process whose descriptors are read.
 struct InspectedProcess {
     pid: u32,

@@ -134,7 +134,9 @@ pub(crate) fn evidence(e: &Evidence) -> String {
         }
         parts.push(text);
     }
-    if e.processes_total > 0 {
+    if let Some(kept) = e.kept_dump() {
+        parts.push(escape(kept));
+    } else if e.processes_total > 0 {
         parts.push(count(e.processes_total, "process", "processes"));
     }
     if let Some(first) = e.reasons.first() {

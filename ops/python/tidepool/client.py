@@ -99,6 +99,7 @@ class AsyncClient:
         cpus: float | None = None,
         ignore: Sequence[str] = (),
         durability: Literal["committed", "journaled"] = "committed",
+        skip_untouched_servers: bool = False,
         run_entrypoint: bool = False,
         needs: Sequence[str] = (),
         egress: EgressPolicy | None = None,
@@ -140,6 +141,9 @@ class AsyncClient:
         With the durability `journaled`, a result returns before its checkpoint. If the host dies
         in between, the command runs again, and the next result has `diverged` if that went
         differently.
+
+        With `skip_untouched_servers`, a turn that cannot have touched the background processes keeps
+        their last dump. A restore may then take back up to 30 s of their work that nobody has seen.
         """
         request: dict[str, object] = {
             "image": image,
@@ -161,6 +165,8 @@ class AsyncClient:
             request["cpu_millis"] = round(cpus * 1000)
         if durability != "committed":
             request["durability"] = durability
+        if skip_untouched_servers:
+            request["skip_untouched_servers"] = True
         if run_entrypoint:
             request["run_entrypoint"] = True
         if needs:

@@ -76,6 +76,11 @@ pub struct CreateSandbox {
     /// When the result of a command returns.
     #[serde(skip_serializing_if = "ResultDurability::is_default")]
     pub durability: ResultDurability,
+    /// A turn that cannot have touched the background processes keeps their last dump. A restore
+    /// may then take back up to 30 s of their work that nobody has seen. Groups and microVMs
+    /// always dump.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub skip_untouched_servers: bool,
     /// Lets programs such as bubblewrap make namespaces and mounts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub nested_namespaces: bool,
@@ -267,6 +272,9 @@ pub struct SandboxInfo {
     pub programs_at_risk: Option<String>,
     #[serde(default, skip_serializing_if = "ResultDurability::is_default")]
     pub durability: ResultDurability,
+    /// A turn that cannot have touched the background processes keeps their last dump.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skip_untouched_servers: bool,
     /// A command ran again at its last restore on this host, and its result differed from the one
     /// that its caller got.
     #[serde(default, skip_serializing_if = "Option::is_none")]

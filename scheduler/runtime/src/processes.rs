@@ -46,6 +46,8 @@ pub enum Hold {
     WorkingDirectory,
     /// As its root directory.
     Root,
+    /// By a watch of inotify.
+    Watched,
 }
 
 /// A file that a process holds.

@@ -212,8 +212,19 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
         add_resizes_and_logs(&mut script.steps, seed);
         add_volumes(&mut script, seed);
         add_groups(&mut script.setup, seed);
+        add_untouched_servers(&mut script.setup, seed);
     }
     script
+}
+
+/// The variable makes the workload's server wake up by itself.
+fn add_untouched_servers(setup: &mut Setup, seed: u64) {
+    let random = &mut Random::new(seed.rotate_left(24) ^ 101);
+    for options in &mut setup.sandbox_options {
+        if random.one_in(2) {
+            options.extend(["--skip-untouched-servers", "--env=RESTLESS=1"].map(String::from));
+        }
+    }
 }
 
 fn add_groups(setup: &mut Setup, seed: u64) {

@@ -22,7 +22,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
-enum { SLOTS = 6, REGION_WORDS = 32 << 10, DAMAGED = -1, TICK_MS = 100 };
+enum { SLOTS = 6, REGION_WORDS = 32 << 10, DAMAGED = -1, TICK_MS = 100, RESTLESS_MS = 20 };
 enum { LARGE_REGIONS = 9, PATCH_WORDS = 600, PATCH_DISTANCE = 450000 };
 static const char LARGE[] = "/w/large";
 static const struct sockaddr_un SERVER = {AF_UNIX, "\0chaos"};
@@ -154,11 +154,11 @@ static void tick(void) {
 
 static void serve(int listener) {
     uint64_t(*regions)[REGION_WORDS] = malloc(SLOTS * sizeof *regions);
-    long writes = 0, is_ticking = 0;
+    long writes = 0, is_ticking = 0, rest_ms = getenv("RESTLESS") ? RESTLESS_MS : -1;
     for (long slot = 0; slot < SLOTS; slot++) fill(regions[slot], REGION_WORDS, 0);
     for (;;) {
         if (is_ticking) tick();
-        if (poll(&(struct pollfd){listener, POLLIN, 0}, 1, is_ticking ? TICK_MS : -1) < 1) continue;
+        if (poll(&(struct pollfd){listener, POLLIN, 0}, 1, is_ticking ? TICK_MS : rest_ms) < 1) continue;
         int client = must(accept(listener, NULL, NULL), "accept");
         must(read(client, &asked, sizeof asked), "read");
         dprintf(client, "memory-writes=%ld\n", writes);

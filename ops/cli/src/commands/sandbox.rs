@@ -198,6 +198,10 @@ pub(crate) struct SandboxOptions {
     /// Whether the result of a command waits for its checkpoint
     #[arg(long, value_enum, default_value_t)]
     durability: DurabilityOption,
+    /// Keep the last dump of background processes that a turn cannot have touched. A restore may
+    /// take back up to 30 s of their work that nobody has seen
+    #[arg(long)]
+    skip_untouched_servers: bool,
     /// Let programs such as bubblewrap create namespaces and mounts. This exposes more of the
     /// host's kernel to the sandbox
     #[arg(long)]
@@ -314,6 +318,7 @@ impl SandboxOptions {
                 DurabilityOption::Committed => ResultDurability::Committed,
                 DurabilityOption::Journaled => ResultDurability::Journaled,
             },
+            skip_untouched_servers: self.skip_untouched_servers,
             nested_namespaces: self.nested_namespaces,
             isolation: self.isolation,
             needs: self.need,

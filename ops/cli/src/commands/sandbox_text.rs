@@ -115,6 +115,9 @@ pub(crate) fn describe(s: &SandboxInfo) -> String {
     if s.durability == ResultDurability::Journaled {
         rows.push(("durability", "journaled".to_owned()));
     }
+    if s.skip_untouched_servers {
+        rows.push(("untouched servers", "skipped".to_owned()));
+    }
     if let Some(what) = &s.diverged {
         rows.push(("diverged", human::escape(what)));
     }

@@ -41,6 +41,9 @@ def translate_policy(policy: NetworkPolicy) -> EgressPolicy:
 
 class TidepoolOptions(EnvironmentOptions):
     image: str | None = Field(default=None, description="The imported image for all tasks.")
+    skip_untouched_servers: bool = Field(
+        default=False, description="A turn keeps the dump of servers that it cannot have touched."
+    )
 
 
 class TidepoolEnvironment(BaseEnvironment):
@@ -164,6 +167,7 @@ class TidepoolEnvironment(BaseEnvironment):
             egress=translate_policy(self.network_policy) if self._needs_rules() else None,
             memory_bytes=memory_mb << 20 if memory_mb else None,
             disk_bytes=disk_mb << 20 if disk_mb else None,
+            skip_untouched_servers=self.options.skip_untouched_servers,
             ttl=TTL_S,
         )
         if entrypoint:

@@ -45,6 +45,11 @@ COMPOSE_FILES = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-c
 _images_by_task: dict[str, ServiceImages] = {}
 
 
+def skips_untouched_servers() -> bool:
+    """A Dockerfile or a Compose file has no place for this option."""
+    return os.getenv("TIDEPOOL_SKIP_UNTOUCHED_SERVERS") == "1"
+
+
 class TidepoolConfig(BaseModel, frozen=True, extra="forbid"):
     """Arguments of `AsyncClient.create`."""
 
@@ -52,6 +57,7 @@ class TidepoolConfig(BaseModel, frozen=True, extra="forbid"):
     cwd: str | None = None
     user: str | None = None
     network: bool = False
+    skip_untouched_servers: bool = False
     memory_bytes: int | None = None
     disk_bytes: int | None = None
 
@@ -120,6 +126,8 @@ async def start_config(
             return group, {member: member for member in project.services}
         service = convert_project(project)
     image = await images.provide_image(client, service)
+    if skips_untouched_servers():
+        service.create["skip_untouched_servers"] = True
     return await start_service(client, service, image, name), {service.name: None}
 
 
@@ -156,7 +164,7 @@ class TidepoolEnvironment(SandboxEnvironment):
         cls, task_name: str, config: SandboxEnvironmentConfigType | None, metadata: dict[str, str]
     ) -> dict[str, SandboxEnvironment]:
         if not isinstance(config, TidepoolConfig) and (image := os.getenv("TIDEPOOL_IMAGE")):
-            config = TidepoolConfig(image=image)
+            config = TidepoolConfig(image=image, skip_untouched_servers=skips_untouched_servers())
         if not isinstance(config, TidepoolConfig | ComposeConfig | str):
             raise ValueError(
                 f"{task_name} has the sandbox configuration {config!r}; "

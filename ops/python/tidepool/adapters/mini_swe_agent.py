@@ -29,6 +29,7 @@ class TidepoolConfig(BaseModel):
     timeout: int = 30
     interpreter: list[str] = ["bash", "-lc"]
     network: bool = False
+    skip_untouched_servers: bool = False
 
 
 class TidepoolEnvironment:
@@ -44,6 +45,7 @@ class TidepoolEnvironment:
             cwd=config.cwd,
             env=forwarded | config.env,
             network=config.network,
+            skip_untouched_servers=config.skip_untouched_servers,
             ttl=TTL_S,
         )
         # The harness never calls this. It expects an environment to clean up when it is dropped.

@@ -26,6 +26,7 @@ class TidepoolOptions(BaseSandboxClientOptions):
     exposed_ports: tuple[int, ...] = ()
     keep: bool = False
     """Keeps the stopped sandbox after a run, so that a resumed run gets its processes back."""
+    skip_untouched_servers: bool = False
 
 
 class TidepoolState(SandboxSessionState):
@@ -176,5 +177,6 @@ class TidepoolSandboxClient(BaseSandboxClient[TidepoolOptions]):
             name=make_name("openai"),
             cwd=manifest.root,
             network=options.network,
+            skip_untouched_servers=options.skip_untouched_servers,
             ttl=TTL_S,
         )

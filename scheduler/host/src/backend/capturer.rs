@@ -87,6 +87,16 @@ pub(crate) struct CaptureRequest<'a> {
     /// No change is ignorable, and the capture has those that earlier turns have ignored.
     pub(crate) is_whole: bool,
     pub(crate) processes: ProcessDemand,
+    pub(crate) untouched: UntouchedServers,
+}
+
+/// The treatment of dumped processes that ran, and that nothing has touched since their dump.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UntouchedServers {
+    Dump,
+    /// This turn dumps them, and later turns may keep that dump.
+    DumpAndWatch,
+    Keep,
 }
 
 impl CaptureRequest<'_> {
@@ -107,6 +117,8 @@ pub(crate) struct Capture {
     pub(crate) lacks_processes: Option<String>,
     /// The process image is a new one.
     pub(crate) dumped: bool,
+    /// The time of the process image, if untouched servers have run since.
+    pub(crate) kept_dump_at: Option<Instant>,
     /// When the changes were known.
     pub(crate) observed_at: Instant,
     /// When the state was captured, and the sandbox ran on.

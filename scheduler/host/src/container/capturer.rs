@@ -10,12 +10,13 @@ use tidepool_fs::{NullSink, TreeIndex};
 use tidepool_inspector::TaskInfo;
 use tidepool_inspector::observation::Baseline;
 use tidepool_proto::ChunkName;
+use tidepool_proto::turn::Evidence;
 
 use crate::backend::capturer::{Capture, CaptureRequest, Capturer, FileSummary, ProcessActivity};
 use crate::container::capture::ContainerCapture;
 use crate::container::files::{CaptureContext, UpperReader};
 use crate::container::host::ContainerHost;
-use crate::container::observe::{observe_turn, take_file_effects};
+use crate::container::observe::{observe_needed_parts, take_file_effects};
 use crate::container::observed::ObservedContainer;
 use crate::error::{HostError, Result};
 
@@ -74,7 +75,8 @@ impl ContainerCapturer {
         let (host, running) = (&*self.host, &mut self.running);
         // Put back only after the commit: if anything fails before, the next turn reads all files.
         let index = running.index.take();
-        let mut observation = observe_turn(host, running).await?;
+        let dumps_if_ran = running.dumps_if_ran(request);
+        let mut observation = observe_needed_parts(host, running, dumps_if_ran).await?;
         observation.files = running.add_early_changes(observation.files).await;
         let observed_at = Instant::now();
         let index = running.choose_index(index, request, &mut observation);
@@ -127,6 +129,7 @@ impl Capturer for ContainerCapturer {
         self.running.committed_index = None;
         self.running.ignored = None;
         self.running.baseline = Baseline::default();
+        self.running.watched_dump = None;
     }
 
     fn knows_files(&self) -> bool {
@@ -176,6 +179,10 @@ pub(super) fn summarize_capture(capture: &ContainerCapture, observed_at: Instant
         .iter()
         .filter(|d| d.starts_with("network ") || d.starts_with("mount "))
         .map(|d| format!("{d}: made inside"));
+    let happened = match capture.kept_dump_at {
+        Some(at) => vec![Evidence::describe_kept_dump(at.elapsed())],
+        None => [&observation.happened[..], differs].concat(),
+    };
     Capture {
         files: capture.files.as_ref().map(|files| FileSummary {
             tree: files.captured.tree,
@@ -187,11 +194,12 @@ pub(super) fn summarize_capture(capture: &ContainerCapture, observed_at: Instant
         processes: capture.processes.clone(),
         lacks_processes: capture.lacks_processes.clone(),
         dumped: capture.dumped,
+        kept_dump_at: capture.kept_dump_at,
         observed_at,
         captured_at: capture.captured_at,
         frozen_for: capture.frozen_for,
         reasons: [&capture.reasons[..], observation.memory.unsure.as_slice()].concat(),
-        happened: [&observation.happened[..], differs].concat(),
+        happened,
         not_covered: closed.chain(lost).collect(),
         beside_tree: Vec::new(),
     }

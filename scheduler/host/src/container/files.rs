@@ -128,10 +128,12 @@ impl CaptureContext<'_> {
         Ok(pids.filter(|pid| !is_init(pid)).collect())
     }
 
-    async fn list_held_files(&self) -> Result<Vec<HeldFile>> {
+    pub(crate) async fn list_held_files(&self) -> Result<Vec<HeldFile>> {
         let pids = self.list_other_pids().await?;
+        let (runtime, name) = (self.host.runtime.clone(), self.running.name.clone());
         tokio::task::spawn_blocking(move || {
-            let mut held = Vec::new();
+            let watched = runtime.list_watched_files(&name);
+            let mut held = watched.context("listing the files that processes watch")?;
             for pid in pids {
                 let files = tidepool_runtime::open_files(pid);
                 held.extend(files.context("listing the files that a process holds")?);
@@ -243,7 +245,7 @@ fn rearm_mapped_files(upper: &Path, pids: &[i32]) -> Result<bool> {
 }
 
 /// Returns whether a held file itself changed, or a directory above it came or went.
-fn is_touched(held: &HeldFile, changes: &[PathChange]) -> bool {
+pub(crate) fn is_touched(held: &HeldFile, changes: &[PathChange]) -> bool {
     if held.has_other_name {
         // A restore needs the other name too, and any changed path may be that name.
         return !changes.is_empty();

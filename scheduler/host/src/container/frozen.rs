@@ -18,10 +18,12 @@ use tidepool_runtime::signs_of_life::is_killed;
 use tidepool_runtime::{Dump, Reuse, SandboxError};
 use tidepool_scheduler_core::capture_policy::ProcessDemand;
 
+use crate::backend::capturer::UntouchedServers;
 use crate::container::files::{CaptureContext, CapturedFiles};
 use crate::container::memory::dumps::DumpDir;
 use crate::container::memory::packs::PackClaim;
 use crate::container::observe::{observe_turn, take_file_effects};
+use crate::container::observed::WatchedDump;
 use crate::engine::{Slot, Stage};
 use crate::error::{Context, HostError, Obstacle, Result, chain};
 
@@ -36,6 +38,7 @@ pub(crate) struct FrozenCapture {
     pub(crate) dump: Option<ProcessDump>,
     /// Why the dump that was asked for is missing.
     pub(crate) dump_failure: Option<String>,
+    pub(crate) watched_dump: Option<Result<WatchedDump, String>>,
     pub(crate) observation: Observation,
     pub(crate) duration: Duration,
     /// None if the sandbox was paused before and stays so.
@@ -69,6 +72,7 @@ impl CaptureContext<'_> {
         // Reserve memory for the dump before the freeze, because reserving may have to wait.
         let dump_dir = match needs_dump {
             true => {
+                self.prepare_watch().await?;
                 let (bytes, ()) =
                     tokio::join!(runtime.estimate_images(name), runtime.prepare_dump(name));
                 let bytes = bytes?;
@@ -136,10 +140,16 @@ impl CaptureContext<'_> {
         }
         let files = self.capture_files(&observation.files).await?;
         let files = files.ok_or_else(describe_outside_writer)?;
+        let mut watched_dump = None;
+        let has_servers = process_dump.as_ref().is_some_and(|dump| dump.alive > 0);
+        if has_servers && self.request.untouched != UntouchedServers::Dump {
+            watched_dump = Some(self.watch_dump(&observation).await);
+        }
         Ok(FrozenCapture {
             files,
             dump: process_dump,
             dump_failure,
+            watched_dump,
             observation,
             // `capture_frozen` fills in these two after the thaw.
             duration: Duration::ZERO,

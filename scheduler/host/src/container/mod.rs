@@ -38,6 +38,7 @@ mod spare_list;
 mod spares;
 mod staging;
 mod start;
+mod untouched;
 mod watched_disks;
 
 use std::sync::Arc;

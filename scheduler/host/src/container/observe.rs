@@ -1,9 +1,9 @@
 //! Asks the inspector about a sandbox at the end of a turn, and sums the observation up for the
 //! capture policy. The other steps of a capture are the main callers.
 
-use tidepool_inspector::FileEffects;
-use tidepool_inspector::observation::{Observation, observe};
+use tidepool_inspector::observation::{Observation, observe, observe_unless_ran};
 use tidepool_inspector::summary::summarize;
+use tidepool_inspector::{Activity, FileEffects};
 use tidepool_scheduler_core::capture_policy::{PreviousCheckpoint, TurnEffects};
 
 use crate::backend::capturer::CaptureRequest;
@@ -12,15 +12,29 @@ use crate::container::observed::ObservedContainer;
 use crate::error::{HostError, Result};
 
 /// Reads what happened in the sandbox since the last turn.
-#[tracing::instrument(name = "observe", level = "debug", skip_all)]
 pub(crate) async fn observe_turn(
     host: &ContainerHost,
     running: &ObservedContainer,
 ) -> Result<Observation> {
+    observe_needed_parts(host, running, false).await
+}
+
+/// As [`observe_turn`]. With `dumps_if_ran`, the observation is partial if a dump is certain.
+#[tracing::instrument(name = "observe", level = "debug", skip_all)]
+pub(crate) async fn observe_needed_parts(
+    host: &ContainerHost,
+    running: &ObservedContainer,
+    dumps_if_ran: bool,
+) -> Result<Observation> {
     let (inspector, slot) = (host.inspector.clone(), running.observed.slot);
     let (init_pid, baseline) = (running.init_pid, running.baseline.clone());
     tokio::task::spawn_blocking(move || {
-        let observation = observe(&inspector, slot, init_pid, &baseline);
+        let read = if dumps_if_ran {
+            observe_unless_ran
+        } else {
+            observe
+        };
+        let observation = read(&inspector, slot, init_pid, &baseline);
         observation.map_err(HostError::caused_by)
     })
     .await?
@@ -47,20 +61,21 @@ pub(crate) async fn is_quiet_since(
     running: &ObservedContainer,
     observation: &Observation,
 ) -> Result<bool> {
-    let (inspector, slot, init_pid) = (
-        host.inspector.clone(),
-        running.observed.slot,
-        running.init_pid,
-    );
+    let activity = read_activity_since(host, running, observation).await?;
+    let ran = activity.ran.iter().any(|r| r.task.tgid != running.init_pid);
+    Ok(!ran && !activity.dirtied && !activity.process_events)
+}
+
+pub(crate) async fn read_activity_since(
+    host: &ContainerHost,
+    running: &ObservedContainer,
+    observation: &Observation,
+) -> Result<Activity> {
+    let (inspector, slot) = (host.inspector.clone(), running.observed.slot);
     let (tasks, mark) = (observation.tasks.clone(), observation.mark);
-    tokio::task::spawn_blocking(move || {
-        let activity = inspector
-            .activity_since(slot, &mark, &tasks)
-            .map_err(HostError::caused_by)?;
-        let ran = activity.ran.iter().any(|r| r.task.tgid != init_pid);
-        Ok(!ran && !activity.dirtied && !activity.process_events)
-    })
-    .await?
+    let read = move || inspector.activity_since(slot, &mark, &tasks);
+    let activity = tokio::task::spawn_blocking(read).await?;
+    activity.map_err(HostError::caused_by)
 }
 
 /// Sums an observation up for the rules that decide what to capture.

@@ -1,15 +1,16 @@
 //! A container, and all that its last turn saw of it. The steps of a capture work on this.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use tidepool_fs::TreeIndex;
 use tidepool_fs::capture::LargeFiles;
 use tidepool_inspector::memory::MemoryFiles;
 use tidepool_inspector::observation::Baseline;
-use tidepool_inspector::{Inspector, SandboxSlot};
+use tidepool_inspector::{Inspector, SandboxSlot, TouchWatch};
 use tidepool_proto::{SandboxId, TreeId};
-use tidepool_runtime::SandboxName;
+use tidepool_runtime::{HeldFile, SandboxName};
 
 use crate::container::early_changes::EarlyChanges;
 use crate::container::ignored_changes::IgnoredChanges;
@@ -40,7 +41,17 @@ pub(crate) struct ObservedContainer {
     pub(crate) large_files: Option<Arc<Mutex<LargeFiles>>>,
     /// The state besides files at the end of the last turn. Unknown parts count as changed.
     pub(crate) baseline: Baseline,
+    /// The dump of the last checkpoint if turns may keep it, or why it cannot be watched.
+    pub(crate) watched_dump: Option<Result<WatchedDump, String>>,
     pub(crate) pages: Arc<Mutex<SandboxPages>>,
+}
+
+/// A dump whose processes are watched for touches. `untouched.rs` works with it.
+pub(crate) struct WatchedDump {
+    pub(crate) at: Instant,
+    pub(crate) watch: TouchWatch,
+    /// The files that its processes held or watched.
+    pub(crate) held: Vec<HeldFile>,
 }
 
 /// A registration with the inspector. Dropping it ends the observation.

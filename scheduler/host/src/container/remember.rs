@@ -105,6 +105,13 @@ impl ObservedContainer {
             }
             None => index,
         };
+        if capture.kept_dump_at.is_some() {
+            // The old baseline stays, so that the servers count as changed until their next dump.
+            return Ok(());
+        }
+        if capture.dumped || capture.processes.is_none() {
+            self.watched_dump = capture.watched_dump;
+        }
         self.baseline = Baseline {
             tasks: match capture.settling {
                 // `None` if a thread may have run since the thaw: processes then count as changed.

@@ -237,6 +237,7 @@ impl<'a> Starter<'a> {
             ignored: None,
             large_files: None,
             baseline: Baseline::default(),
+            watched_dump: None,
             pages: Arc::default(),
         })
     }

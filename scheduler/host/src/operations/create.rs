@@ -162,6 +162,7 @@ fn build_record(
         accept_files: fallback == Fallback::Files,
         require_processes: request.require_processes,
         durability: request.durability,
+        skip_untouched_servers: request.skip_untouched_servers,
         annotation: request.annotation,
         origin,
         image_name: image.name,

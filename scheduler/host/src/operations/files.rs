@@ -114,7 +114,8 @@ impl Files {
         let place = self.service.as_ref().map(|service| format!("[{service}] "));
         let description = format!("{}({operation} {})", place.unwrap_or_default(), query.path);
         let description = shorten(&description, MAX_COMMAND);
-        let turn = FinishedCommand::of_work(checked_key(query.key.clone(), "write")?, description);
+        let turn =
+            FinishedCommand::of_command(checked_key(query.key.clone(), "write")?, description);
         if !query.defer && self.is_committed(&turn).await? {
             // A repeated request writes nothing. `None` discards the upload.
             send_content(content, None).await?;

@@ -249,6 +249,7 @@ fn build_record(
         accept_files: parent.record.accept_files,
         require_processes: parent.record.require_processes,
         durability: parent.record.durability,
+        skip_untouched_servers: parent.record.skip_untouched_servers,
         annotation: request.annotation.clone(),
         origin,
         init_nonce: manifest.init_nonce,

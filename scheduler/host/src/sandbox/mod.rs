@@ -332,6 +332,7 @@ impl Sandbox {
             identity_lost: p.identity_lost,
             programs_at_risk: p.programs_at_risk,
             durability: self.record.durability,
+            skip_untouched_servers: self.record.skip_untouched_servers,
             diverged: p.diverged,
             waiting_writes: (p.egress.iter())
                 .flat_map(|proxy| proxy.ledger.list_waiting(MAX_WAITING_WRITES))

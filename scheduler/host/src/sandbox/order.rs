@@ -24,6 +24,8 @@ pub(crate) struct TurnOrder {
     since: Instant,
     /// The last time at which a boundary was queued or ended.
     last_boundary: Mutex<Instant>,
+    /// The time of the dump, if the last turn has kept it for servers that ran.
+    kept_dump_at: Mutex<Option<Instant>>,
 }
 
 impl TurnOrder {
@@ -40,6 +42,7 @@ impl TurnOrder {
             changed: Notify::new(),
             since: Instant::now(),
             last_boundary: Mutex::new(Instant::now()),
+            kept_dump_at: Mutex::new(None),
         })
     }
 
@@ -86,12 +89,19 @@ impl TurnOrder {
         self.machine.lock().is_overdue(self.now())
     }
 
+    /// Makes lulls count from a dump, since the turns after it have not saved the processes.
+    pub(crate) fn set_kept_dump(&self, dumped_at: Option<Instant>) {
+        *self.kept_dump_at.lock() = dumped_at;
+    }
+
     /// Waits at least `time`, and until no boundary has been queued or ended for that long.
     pub(crate) async fn wait_for_lull(&self, time: Duration) {
         let mut left = time;
         while !left.is_zero() {
             tokio::time::sleep(left).await;
-            left = time.saturating_sub(self.last_boundary.lock().elapsed());
+            let last_boundary = *self.last_boundary.lock();
+            let since = self.kept_dump_at.lock().unwrap_or(last_boundary);
+            left = time.saturating_sub(since.elapsed());
         }
     }
 

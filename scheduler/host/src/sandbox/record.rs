@@ -59,6 +59,9 @@ pub struct SandboxRecord {
     pub require_processes: bool,
     #[serde(default, skip_serializing_if = "ResultDurability::is_default")]
     pub durability: ResultDurability,
+    /// A turn that cannot have touched the background processes keeps their last dump.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skip_untouched_servers: bool,
     /// A client's text. `Sandbox::record` is never updated, so read the current one from the store.
     #[serde(default)]
     pub annotation: String,

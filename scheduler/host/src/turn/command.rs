@@ -37,6 +37,8 @@ pub(crate) struct FinishedCommand {
     pub(crate) must_commit: bool,
     /// The checkpoint has every change, also those that earlier turns have ignored.
     pub(crate) is_whole: bool,
+    /// Untouched servers may keep their dump, if the sandbox has that option.
+    pub(crate) may_keep_dump: bool,
     /// The instance is about to end. It is frozen before the capture, and stays frozen.
     pub(crate) is_last: bool,
     /// For a first turn: a round of the collection in which the files that the sandbox began with
@@ -57,8 +59,17 @@ impl FinishedCommand {
             drops_memory: false,
             must_commit: false,
             is_whole: false,
+            may_keep_dump: false,
             is_last: false,
             rests_on: None,
+        }
+    }
+
+    /// Like [`Self::of_work`], for a command or a written file. Its caller asks for no checkpoint.
+    pub(crate) fn of_command(key: String, command: String) -> Self {
+        Self {
+            may_keep_dump: true,
+            ..Self::of_work(key, command)
         }
     }
 

@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use tidepool_proto::api::SandboxState;
 use tidepool_scheduler_core::capture_policy::{CapturePlan, ProcessDemand, TurnEffects, decide};
 
-use crate::backend::capturer::TurnControl;
+use crate::backend::capturer::{TurnControl, UntouchedServers};
 use crate::context::HostContext;
 use crate::error::Result;
 use crate::sandbox::Sandbox;
@@ -29,6 +29,16 @@ impl EndingTurn<'_> {
     pub(super) fn choose_demand(&self, command: &FinishedCommand) -> ProcessDemand {
         let is_required = self.sandbox.record.require_processes;
         choose_demand(command, self.local.lacks_user_namespace, is_required)
+    }
+
+    pub(super) fn choose_for_untouched(&self, command: &FinishedCommand) -> UntouchedServers {
+        if !self.sandbox.record.skip_untouched_servers || command.is_last {
+            UntouchedServers::Dump
+        } else if command.may_keep_dump && self.jobs.are_dumped() && !self.are_jobs_unlisted {
+            UntouchedServers::Keep
+        } else {
+            UntouchedServers::DumpAndWatch
+        }
     }
 }
 

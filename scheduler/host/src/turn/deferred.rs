@@ -123,7 +123,7 @@ impl Sandbox {
             return Ok(());
         };
         let description = format!("(checkpoint of turn {turn})");
-        let command = FinishedCommand::of_work(name_deferred_checkpoint(turn), description);
+        let command = FinishedCommand::of_command(name_deferred_checkpoint(turn), description);
         let ended = self.end_turn(host, state, command, boundary).await;
         ended.map(drop)
     }

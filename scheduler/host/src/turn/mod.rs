@@ -139,6 +139,7 @@ impl Sandbox {
             rules: (!command.is_files_only).then(|| self.rules()),
             is_whole: command.is_whole,
             processes: ending.choose_demand(command),
+            untouched: ending.choose_for_untouched(command),
         };
         let capture = running.capturer.capture(&request).await;
         let ledger = hold.map(|hold| hold.mark.clone()).unwrap_or_default();
@@ -176,6 +177,7 @@ impl Sandbox {
         } else if capture.processes.is_none() {
             running.jobs.mark_dropped();
         }
+        self.order().set_kept_dump(capture.kept_dump_at);
         running.capturer.remember(committed.ignored_chunks).await?;
         if let Some(proxy) = &running.proxy {
             proxy.journal.set_unseen_from(unseen_from);

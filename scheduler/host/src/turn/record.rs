@@ -302,6 +302,7 @@ mod tests {
             processes: None,
             lacks_processes: Some("a debugger traces one".into()),
             dumped: false,
+            kept_dump_at: None,
             observed_at: now,
             captured_at: now,
             frozen_for: Default::default(),

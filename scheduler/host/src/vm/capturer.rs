@@ -274,6 +274,7 @@ impl Capturer for VmCapturer {
             processes: previous.and_then(|manifest| manifest.processes.clone()),
             lacks_processes: None,
             dumped: false,
+            kept_dump_at: None,
             observed_at: Instant::now(),
             captured_at: Instant::now(),
             frozen_for: Duration::ZERO,

@@ -5,6 +5,7 @@ use crate::checkpoint::{self, DumpedPages, Reuse};
 use crate::config::SandboxName;
 use crate::error::{Context, Result, SandboxError, blocking};
 use crate::inits;
+use crate::processes::{HeldFile, Hold};
 use crate::root::stage::Stage;
 use crate::shortcuts::Shortcut;
 use std::fs::{self, File};
@@ -103,6 +104,18 @@ impl Containers {
         let calls =
             checkpoint::take_cut_calls(|| Some(self.resources.records.get(name).ok()?.cgroup));
         (!calls.is_empty()).then(|| Vec::from_iter(calls).join("; "))
+    }
+
+    /// Lists the files that processes watched at the last dump. Blocks.
+    pub fn list_watched_files(&self, name: &SandboxName) -> std::io::Result<Vec<HeldFile>> {
+        let paths = checkpoint::list_watched_paths(&self.resources.records.dir(name))?;
+        let describe = |path| HeldFile {
+            path,
+            deleted: false,
+            has_other_name: false,
+            hold: Hold::Watched,
+        };
+        Ok(paths.into_iter().map(describe).collect())
     }
 
     /// Estimates the size of the images that a checkpoint would write now. Tends to be high.

@@ -93,7 +93,7 @@ impl EndedCommand {
         let command = FinishedCommand {
             started_ms: self.started_ms,
             output: Some(output),
-            ..FinishedCommand::of_work(key.clone(), self.description.clone())
+            ..FinishedCommand::of_command(key.clone(), self.description.clone())
         };
         let ended = match rerun {
             Some(rerun) => sandbox.journal_result(host, state, command, rerun).await,

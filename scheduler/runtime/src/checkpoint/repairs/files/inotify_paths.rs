@@ -40,13 +40,15 @@ pub(crate) fn write_cache(
         let info = sandbox.read_fdinfo(*inotify)?;
         watched.extend(info.lines().filter_map(parse_watch));
     }
+    let last = work.with_file_name(LAST_CACHE);
     if watched.is_empty() {
+        // A list that stays causes only needless dumps.
+        let _ = fs::remove_file(last);
         return Ok("");
     }
     let device = kernel_device(fs::metadata(root)?.dev());
     let watches_other_device = watched.iter().any(|(dev, _)| *dev != device);
     watched.retain(|inode| inode.0 == device && !removed.contains_key(inode));
-    let last = work.with_file_name(LAST_CACHE);
     let mut paths = find_at_last_paths(sandbox, &last, &mut watched);
     paths.extend(find_below(root, watched)?);
     let entries = paths.iter().chain(removed).map(|((device, inode), path)| {
@@ -69,6 +71,16 @@ pub(crate) fn write_cache(
     } else {
         ""
     })
+}
+
+/// Lists the paths at which a restore of the last dump looks for watched files.
+pub(crate) fn list_watched_paths(bundle: &Path) -> io::Result<Vec<PathBuf>> {
+    let cache = match fs::read(bundle.join(LAST_CACHE)) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        read => Image::decode(&read?, usize::MAX)?,
+    };
+    let paths = cache.entries.iter().map(|entry| entry.bytes(3));
+    Ok(paths.map(|path| OsStr::from_bytes(path).into()).collect())
 }
 
 /// Discards the events that the host's own work on files has caused in a restored sandbox.

@@ -24,6 +24,10 @@ RATIOS = {
         for name in ("rollback", "fork", "restore", "cold_restore", "row")
     },
     "workspace_work_ratio": ("workspace_work_restored_ms", "workspace_work_never_restored_ms"),
+    "workspace_learned_work_ratio": (
+        "workspace_work_learned_ms",
+        "workspace_work_never_restored_ms",
+    ),
     "group_fork_ratio": ("group_fork_ms", "group_start_ms"),
     "group_clean_turn_ratio": ("group_clean_turn_three_ms", "group_clean_turn_one_ms"),
     "volume_attach_ratio": ("volume_attach_large_ms", "volume_attach_small_ms"),

@@ -12,6 +12,7 @@ parts:
   forks      32 forks of it: their time and their memory
   create     a new sandbox, beside `runc run`
   image      a new sandbox on a host that lacks its image of 1 GB, beside `tar x`
+  delay      the round trips to the store of a restore, a first command and a turn
   upload     1 GB of random bytes with the commit, beside a synced copy
   idle       `true` beside PostgreSQL, Vite and Chromium, on an earlier daemon and on this one
   untouched  the same turns with --skip-untouched-servers, and an agent's session beside Vite
@@ -34,6 +35,7 @@ from dataclasses import replace
 from http.client import HTTPException
 from pathlib import Path
 
+import delay_part
 import file_parts
 import group_part
 import memory_parts
@@ -51,7 +53,7 @@ from workload import build_root
 OPS = Path(__file__).resolve().parents[2] / "ops"
 EARLIER_RELEASE = "b337477"
 PARTS = ["small", "1gib", "durable", "fork", "forks", "create", "image", "upload", "idle"]
-PARTS += ["untouched", "workspace", "group"]
+PARTS += ["untouched", "workspace", "group", "delay"]
 
 
 def parse_options() -> argparse.Namespace:
@@ -79,7 +81,11 @@ def parse_options() -> argparse.Namespace:
     files = "the files of the large workspace; its bytes stay [default: %(default)s]"
     add("--workspace-files", type=int, default=workspace_part.FILES, metavar="N", help=files)
     add_directory("--workspace-root", "the image of the workspaces [default: ops/rootfs tasks]")
+    delay = "the time that the part `delay` adds to each round trip [default: %(default)s]"
+    add("--delay-ms", type=float, default=20, metavar="MS", help=delay)
     options = parser.parse_args()
+    if not 1 <= options.delay_ms <= 300:
+        parser.error("--delay-ms is from 1 to 300")
     if not 1 <= options.workspace_files <= 10**6:
         parser.error("--workspace-files is from 1 to 1000000")
     if options.rounds < 1 or not 0 < options.scale <= 4:
@@ -110,6 +116,7 @@ def prepare_inputs(options: argparse.Namespace) -> None:
             options.before = ask_script("lib/build-release", EARLIER_RELEASE) / "bin"
     if "workspace" in options.parts:
         options.workspace_root = options.workspace_root or ask_script("rootfs", "tasks")
+    options.lean_root = ask_script("rootfs", "lean") if "delay" in options.parts else None
     options.small_root = ask_script("rootfs", "small") if "image" in options.parts else None
     options.servers_root = ask_script("rootfs", "servers") if "group" in options.parts else None
     options.binaries = options.binaries or build_binaries()
@@ -132,6 +139,9 @@ def measure(name: str, part: Part, options: argparse.Namespace) -> None:
         "forks": memory_parts.measure_many_forks,
         "create": file_parts.measure_create,
         "image": lambda part: file_parts.measure_cold_image(part, options.small_root),
+        "delay": lambda part: delay_part.measure_round_trips(
+            part, options.lean_root, options.delay_ms
+        ),
         "upload": file_parts.measure_upload,
         "idle": lambda part: measure_idle_turns(
             part, options.programs_root, options.before, options.programs

@@ -12,6 +12,8 @@ from workload import IMAGE
 
 # Parts that take milliseconds vary more, and can afford more rounds.
 QUICK_ROUNDS_FACTOR = 5
+# Within so many seconds after its last read, a host has saved its read lists.
+SAVE_READS_S = 3
 
 
 @dataclass(frozen=True)

@@ -3,6 +3,7 @@
 import random
 import socket
 import struct
+import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ from api import Api, Turn
 from daemons import SeparateStore
 from launcher import wait_until
 from machine import BenchError, flush_disk, now_ms, sum_counters
-from part import Part
+from part import SAVE_READS_S, Part
 
 FILES = 50_000
 # The bytes of all files together, and those of the database.
@@ -103,12 +104,23 @@ class Stopwatch:
         if works:
             self.time_work("never_restored", workspace.sandbox)
         # A checkpoint from which nothing has started yet.
-        self.time_row("row", workspace)
+        checkpoint = self.time_row("row", workspace).info["checkpoint"]
         fork = self.time_start("fork", workspace, "fork", name="fork")["sandbox"]["id"]
         self.time_row("row_after_fork", replace(workspace, sandbox=fork))
         if works:
             self.time_work("restored", fork)
             self.time_work("restored_again", fork)
+        self.api.forget(fork)
+        if works:
+            self.time_learned_work(workspace, checkpoint)
+
+    def time_learned_work(self, workspace: Workspace, checkpoint: str) -> None:
+        """The first fork has ended, so the second fork inherits its read list but not its disk."""
+        time.sleep(SAVE_READS_S)
+        result = self.time_start("learned", workspace, "fork", name="fork", checkpoint=checkpoint)
+        fork = result["sandbox"]["id"]
+        self.time_row("row_after_learned", replace(workspace, sandbox=fork))
+        self.time_work("learned", fork)
         self.api.forget(fork)
 
     def time_rollback(self, workspace: Workspace) -> None:

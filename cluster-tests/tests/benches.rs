@@ -52,7 +52,7 @@ fn checkpoint_bench_compares_two_workspaces() {
         workspace_cold_restore_ratio workspace_row_ratio workspace_daemon_memory_large_bytes"
         .to_owned();
     if is_long_run() {
-        figures += " workspace_work_ratio";
+        figures += " workspace_work_ratio workspace_learned_work_ratio";
     } else {
         bench.arg("--workspace-root").arg(rootfs());
     }
@@ -61,6 +61,20 @@ fn checkpoint_bench_compares_two_workspaces() {
         "--parts=workspace --rounds=1 --scale=0.001",
         &figures,
     );
+}
+
+#[test]
+#[ignore = "takes a minute: ops/test --long"]
+fn checkpoint_bench_counts_round_trips() {
+    let figures = "restore_delayed_ms first_command_delayed_ms files_turn_delayed_ms";
+    let report = run_command(
+        build_checkpoint_bench(),
+        "--parts=delay --rounds=1",
+        figures,
+    );
+    for operation in ["restore", "first_command", "files_turn"] {
+        assert!(report[format!("{operation}_round_trips")].is_number());
+    }
 }
 
 #[test]

@@ -207,7 +207,7 @@ fn failed_checkpoint_lets_the_agent_go_on_loudly_or_blocks_it() {
 }
 
 /// Sends a request to the daemon's API, and returns the whole answer.
-fn send_request(host: &TestHost, line: &str, body: &str) -> String {
+pub(crate) fn send_request(host: &TestHost, line: &str, body: &str) -> String {
     let mut stream = UnixStream::connect(host.socket()).expect("the daemon listens");
     let head = format!("x-api-key: {API_KEY}\r\ncontent-length: {}", body.len());
     write!(stream, "{line} HTTP/1.0\r\n{head}\r\n\r\n{body}").expect("sent");

@@ -34,6 +34,7 @@ mod planned_stops;
 mod programs;
 mod providers;
 mod recovery;
+mod round_trips;
 mod separate_store;
 mod spares;
 mod startup;

@@ -55,7 +55,7 @@ impl Quic {
             .with_no_client_auth();
         let mut cfg = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls)?));
         // `true` selects the large datagrams of loopback.
-        cfg.transport_config(transport::connection(true));
+        cfg.transport_config(transport::client_connection(true));
         let socket = transport::socket("127.0.0.1:0".parse()?)?;
         let endpoint = Endpoint::new(transport::endpoint(), None, socket, Arc::new(TokioRuntime))?;
         let connection = endpoint.connect_with(cfg, addr, NAME)?.await?;

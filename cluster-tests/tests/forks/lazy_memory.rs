@@ -9,6 +9,8 @@ use serde_json::Value;
 use tidepool_cluster_tests::output::{CommandOutput, id_of, stdout_of};
 use tidepool_cluster_tests::{TestHost, run_command, wait_until};
 
+use crate::round_trips::count_parts;
+
 const HEAP_KIB: u64 = 32 << 10;
 
 /// Starts `heap.py` in a sandbox named `parent`.
@@ -113,6 +115,30 @@ fn wait_for_restore(host: &TestHost, name: &str, old: &Fork) {
         find_heap(host, &old.id).is_some_and(|heap| heap != old.heap)
             && host.cli(["sandbox", "show", name]).json()["state"] == "running"
     });
+}
+
+#[test]
+#[ignore = "the plain run covers read lists with disks and images: ops/test --long"]
+fn second_fork_gets_the_packs_that_the_first_has_touched() {
+    let mut host = start_heap();
+    host.cli(["sandbox", "stop", "parent"]).json();
+    Fork::make(&host, "first");
+    // The background may have been faster than the process.
+    list_packs(&host)
+        .iter()
+        .for_each(|pack| fs::remove_file(pack).expect("removed"));
+    run_checks(&host, "first", "touch_all");
+    wait_until("the list is saved", || {
+        count_parts(&host, "learned", "memory") > 0
+    });
+    host.cli(["sandbox", "rm", "first"]).json();
+    host.stop();
+    host.start();
+    Fork::make(&host, "second");
+    wait_until("packs come unasked", || {
+        count_parts(&host, "prefetched", "memory") > 0
+    });
+    run_checks(&host, "second", "touch_all");
 }
 
 #[test]

@@ -12,6 +12,7 @@ use tidepool_cluster_tests::output::{
 use tidepool_cluster_tests::{TestHost, run_command, wait_until};
 
 use crate::faults::{flip_bits, measure_segments};
+use crate::round_trips::count_parts;
 
 const MAKE_FILES: &str = "cd /root; for f in a b c; do head -c 3M /dev/urandom > $f; done
     sha256sum a b c > sums";
@@ -117,6 +118,25 @@ fn wait_for_end(pid: &str) {
 fn kill(pid: &str) {
     run_command("sh", &["-c", "kill -KILL $0", pid]);
     wait_for_end(pid);
+}
+
+#[test]
+fn second_disk_of_a_checkpoint_gets_the_pieces_that_the_first_has_read() {
+    let (mut host, id) = start_served();
+    let base = Base::open(&host, &id);
+    base.forget_contents();
+    run_inside(&host, "head -c 1 /root/a /root/c | wc -c");
+    wait_until("the list is saved", || {
+        count_parts(&host, "learned", "disk") >= 2
+    });
+    host.cli(["sandbox", "rm", "a"]).json();
+    host.stop();
+    host.start();
+    host.cli(["restore", "a"]).json();
+    let count = || count_parts(&host, "prefetched", "disk");
+    wait_until("the pieces come unasked", || count() >= 2);
+    assert!(count() < base.read_marks().len() as u64 / 2);
+    run_inside(&host, CHECK_FILES);
 }
 
 #[test]

@@ -110,18 +110,24 @@ impl<S: ChunkSource> DumpTree<S> {
         self.entries.iter().filter_map(describe).collect()
     }
 
+    /// Fetches the stored recipes of some files with one request, for later calls.
+    pub fn fetch_recipes(&mut self, is_wanted: impl Fn(&str) -> bool) -> Result<(), RestoreError> {
+        let mut blobs = BTreeSet::new();
+        for (_, content) in self.list_files(is_wanted) {
+            if let Content::Stored { recipe, .. } = content {
+                blobs.extend(recipe.chunks);
+            }
+        }
+        self.chunks.load(blobs).map_err(fail_to_read)
+    }
+
     /// Loads the recipes of some files. Files that lie inside the directory's node have none.
     pub fn read_recipes(
         &mut self,
         is_wanted: impl Fn(&str) -> bool,
     ) -> Result<BTreeMap<String, Recipe>, RestoreError> {
-        let (files, mut blobs) = (self.list_files(is_wanted), BTreeSet::new());
-        for (_, content) in &files {
-            if let Content::Stored { recipe, .. } = content {
-                blobs.extend(&recipe.chunks);
-            }
-        }
-        self.chunks.load(blobs).map_err(fail_to_read)?;
+        self.fetch_recipes(&is_wanted)?;
+        let files = self.list_files(is_wanted);
         let mut recipes = BTreeMap::new();
         for (name, content) in files {
             let recipe = match content {

@@ -46,6 +46,8 @@ pub(crate) struct Metrics {
     failovers: Family<Labels<1>, Counter>,
     failover_time: Histogram,
     deliveries: Family<Labels<1>, Counter>,
+    learned_parts: Family<Labels<1>, Counter>,
+    prefetched_parts: Family<Labels<1>, Counter>,
     registry: Registry,
 }
 
@@ -69,6 +71,16 @@ fn build_counters(label: &'static str, values: &[&'static str]) -> Family<Labels
 }
 
 impl Metrics {
+    pub(crate) fn count_learned(&self, of: &'static str, parts: usize) {
+        let counter = self.learned_parts.get_or_create(&[("of", of)]);
+        counter.inc_by(parts as u64);
+    }
+
+    pub(crate) fn count_prefetched(&self, of: &'static str, parts: usize) {
+        let counter = self.prefetched_parts.get_or_create(&[("of", of)]);
+        counter.inc_by(parts as u64);
+    }
+
     /// The texts become `docs/reference/metrics.md`.
     fn new() -> Self {
         let mut registry = Registry::with_prefix("tidepool");
@@ -98,6 +110,18 @@ impl Metrics {
                 "restores_without_processes",
                 "Restores that left processes behind",
                 Counter::default(),
+            ),
+            learned_parts: add_metric(
+                r,
+                "learned_parts",
+                "Files, disk pieces and memory packs that this host has added to read lists",
+                build_counters("of", &["image", "disk", "memory"]),
+            ),
+            prefetched_parts: add_metric(
+                r,
+                "prefetched_parts",
+                "Parts that this host has made available early, because a read list names them",
+                build_counters("of", &["image", "disk", "memory"]),
             ),
             reruns: add_metric(
                 r,

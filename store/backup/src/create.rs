@@ -24,6 +24,8 @@ use crate::snapshot::{
 };
 use crate::walk::Walk;
 
+/// The prefix of the rows with read lists. Backups leave them out, since hosts learn them again.
+pub const READ_LIST_ROWS: &str = "reads/";
 /// The most chunks of one read from the store. Each may have 1 MiB.
 const BATCH_CHUNKS: usize = 64;
 /// A checkpoint may go before it is held, or a new leader may collect before it learns of the hold.
@@ -278,7 +280,9 @@ impl Copier<'_> {
         };
         let mut saved = Vec::new();
         for listed in listed {
-            if let Some(row) = store.read_row(sandbox, &listed.key).await? {
+            if !listed.key.starts_with(READ_LIST_ROWS)
+                && let Some(row) = store.read_row(sandbox, &listed.key).await?
+            {
                 saved.push(SavedRow {
                     key: row.key,
                     version: row.version,

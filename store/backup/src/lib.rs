@@ -38,7 +38,7 @@ mod verify;
 mod walk;
 
 pub use bucket::Bucket;
-pub use create::{Source, create_backup};
+pub use create::{READ_LIST_ROWS, Source, create_backup};
 pub use error::{BackupError, Result};
 pub use location::Location;
 pub use lock::Lock;

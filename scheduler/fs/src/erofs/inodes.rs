@@ -144,8 +144,13 @@ impl ImageTree {
         &self.contents
     }
 
-    pub fn find_content(&self, name: &ContentName) -> Option<&FileContent> {
-        Some(&self.contents[*self.contents_by_name.get(name)?])
+    /// Returns a position in [`Self::contents`], which is the same on every host.
+    pub fn locate_content(&self, name: &ContentName) -> Option<usize> {
+        self.contents_by_name.get(name).copied()
+    }
+
+    pub fn id(&self) -> TreeId {
+        self.id
     }
 
     /// Returns the path of a file with this content, relative to the root.

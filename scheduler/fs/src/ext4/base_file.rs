@@ -12,9 +12,9 @@ use std::os::unix::fs::FileExt;
 use tidepool_proto::ChunkName;
 
 use super::blocks::{get32, get64, put, put32};
-use super::contents::{Slice, assemble};
+use super::contents::{Slice, join_slices};
 use super::layout::Layout;
-use crate::chunks::ChunkSource;
+use crate::chunks::{ChunkSource, LoadedChunks, SourceError};
 use crate::restore::RestoreError;
 
 pub const PIECE_BYTES: u64 = 32 << 10;
@@ -140,8 +140,8 @@ impl BaseFile {
     /// Lists the chunks that the missing pieces need.
     pub fn list_absent_chunks(&self) -> io::Result<HashSet<ChunkName>> {
         let mut chunks = HashSet::new();
-        for run in self.list_missing(0..u64::MAX)?.chunk_by(|a, b| a + 1 == *b) {
-            let slices = self.find_slices(&self.find_bytes(run[0]..run[0] + run.len() as u64))?;
+        for run in list_runs(&self.list_missing(0..u64::MAX)?) {
+            let slices = self.find_slices(&self.find_bytes(run))?;
             chunks.extend(slices.iter().filter_map(|slice| slice.chunk));
         }
         Ok(chunks)
@@ -152,38 +152,34 @@ impl BaseFile {
         Ok(slices.iter().filter_map(|slice| slice.chunk).collect())
     }
 
-    /// Fetches those of the pieces that are missing. Several callers may do so at once, since all
-    /// write the same bytes.
+    /// Fetches the missing ones among sorted pieces, with one request. Several callers may do so at
+    /// once, since all write the same bytes.
     pub fn fetch(
         &self,
-        pieces: Range<u64>,
+        pieces: impl IntoIterator<Item = u64>,
         source: &mut dyn ChunkSource,
     ) -> Result<(), RestoreError> {
-        let path = || "the contents of a disk".to_owned();
-        let fail = |source| RestoreError::Io {
-            op: "write".into(),
-            path: path(),
-            source,
-        };
-        for run in self
-            .list_missing(pieces)
-            .map_err(fail)?
-            .chunk_by(|a, b| a + 1 == *b)
-        {
-            let range = self.find_bytes(run[0]..run[0] + run.len() as u64);
-            let mut slices = self.find_slices(&range).map_err(fail)?;
-            let inline = self.read_inline(&mut slices).map_err(fail)?;
-            let bytes = assemble(range.clone(), &slices, &inline, source);
-            let bytes = bytes.map_err(|source| RestoreError::Source {
-                path: path(),
-                source,
-            })?;
-            self.file.write_all_at(&bytes, range.start).map_err(fail)?;
+        let (mut runs, count) = (Vec::new(), self.count_pieces());
+        let pieces = pieces.into_iter().take_while(|piece| *piece < count);
+        for asked in list_runs(&Vec::from_iter(pieces)) {
+            for run in list_runs(&self.list_missing(asked).map_err(fail_to_write)?) {
+                let slices = self.find_slices(&self.find_bytes(run.clone()));
+                runs.push((run, slices.map_err(fail_to_write)?));
+            }
+        }
+        let slices = runs.iter().flat_map(|(_, slices)| slices);
+        let chunks = LoadedChunks::load(source, slices.filter_map(|slice| slice.chunk).collect());
+        let chunks = chunks.map_err(fail_to_read)?;
+        for (run, mut slices) in runs {
+            let range = self.find_bytes(run.clone());
+            let inline = self.read_inline(&mut slices).map_err(fail_to_write)?;
+            let bytes = join_slices(range.clone(), &slices, &inline, &chunks);
+            let written = (self.file).write_all_at(&bytes.map_err(fail_to_read)?, range.start);
+            written.map_err(fail_to_write)?;
             // Only now may a server read them.
-            let marked = self
-                .file
-                .write_all_at(&vec![1; run.len()], self.used_bytes + run[0]);
-            marked.map_err(fail)?;
+            let marks = vec![1; (run.end - run.start) as usize];
+            let marked = self.file.write_all_at(&marks, self.used_bytes + run.start);
+            marked.map_err(fail_to_write)?;
         }
         Ok(())
     }
@@ -241,6 +237,21 @@ impl BaseFile {
         self.file.read_exact_at(&mut bytes, at)?;
         Ok(bytes)
     }
+}
+
+fn list_runs(pieces: &[u64]) -> impl Iterator<Item = Range<u64>> {
+    let runs = pieces.chunk_by(|a, b| a + 1 == *b);
+    runs.map(|run| run[0]..run[0] + run.len() as u64)
+}
+
+fn fail_to_read(source: SourceError) -> RestoreError {
+    let path = "the contents of a disk".into();
+    RestoreError::Source { path, source }
+}
+
+fn fail_to_write(source: io::Error) -> RestoreError {
+    let (op, path) = ("write".into(), "the contents of a disk".into());
+    RestoreError::Io { op, path, source }
 }
 
 fn encode_slice(slice: &Slice) -> [u8; SLICE_BYTES] {

@@ -108,6 +108,16 @@ pub(super) fn assemble(
     source: &mut dyn ChunkSource,
 ) -> Result<Vec<u8>, SourceError> {
     let chunks = LoadedChunks::load(source, slices.iter().filter_map(|s| s.chunk).collect())?;
+    join_slices(range, slices, inline, &chunks)
+}
+
+/// As [`assemble`], with chunks that are here already.
+pub(super) fn join_slices(
+    range: Range<u64>,
+    slices: &[Slice],
+    inline: &[u8],
+    chunks: &LoadedChunks,
+) -> Result<Vec<u8>, SourceError> {
     let mut bytes = vec![0; (range.end - range.start) as usize];
     for slice in slices {
         let part = slice.offset as usize..slice.offset as usize + slice.len as usize;

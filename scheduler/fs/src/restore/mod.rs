@@ -29,7 +29,7 @@ use tidepool_proto::tree::{Content, Entry, Kind, Meta, TreeNode};
 use tidepool_proto::{DomainKey, TreeId};
 
 use crate::capture::{self, CaptureOptions, CapturedTree, TreeKind, display_path};
-use crate::chunks::{ChunkSource, NullSink, load_node, load_recipe, load_root};
+use crate::chunks::{ChunkSource, LoadedChunks, NullSink, load_node, load_recipe, load_root};
 use crate::dir_stack::DirStack;
 use crate::index::join;
 use crate::sys;
@@ -40,6 +40,9 @@ pub use error::RestoreError;
 use error::{dest_error, io_error, source_error};
 pub(crate) use remove::remove_contents;
 pub use remove::remove_tree;
+
+/// So many bytes of a directory's recipes are fetched together. The others come one by one.
+const RECIPE_BATCH_BYTES: u64 = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RestoreOptions {
@@ -229,13 +232,14 @@ impl TreeRestore<'_> {
         meta: Meta,
         children: Option<BlobRef>,
     ) -> Result<Level, RestoreError> {
-        let entries = match children {
+        let mut entries = match children {
             Some(blob) => {
                 let node = load_node(self.contents.source, &blob);
                 node.map_err(source_error(&path))?.entries
             }
             None => Vec::new(),
         };
+        load_recipes(self.contents.source, &path, &mut entries)?;
         Ok(Level {
             path,
             meta,
@@ -342,6 +346,36 @@ impl TreeRestore<'_> {
             .map_err(|e| io_error("size", &file.path, e))?;
         self.contents.add(file, recipe)
     }
+}
+
+/// Replaces the references to stored recipes in a directory by the recipes, with one request.
+fn load_recipes(
+    source: &mut dyn ChunkSource,
+    dir: &[u8],
+    entries: &mut [Entry],
+) -> Result<(), RestoreError> {
+    let (mut files, mut left) = (Vec::new(), RECIPE_BATCH_BYTES);
+    for entry in entries {
+        if let Kind::File { content, .. } = &mut entry.kind
+            && let Content::Stored { recipe, .. } = content
+            && recipe.len <= left
+        {
+            left -= recipe.len;
+            files.push((join(dir, &entry.name), recipe.clone(), content));
+        }
+    }
+    let names = files.iter().flat_map(|(_, blob, _)| &blob.chunks).copied();
+    let mut chunks = LoadedChunks::load(source, names.collect()).map_err(|e| {
+        let needy = files
+            .iter()
+            .find(|(_, blob, _)| blob.chunks.contains(&e.chunk()));
+        source_error(needy.map_or(dir, |(path, ..)| path.as_slice()))(e)
+    })?;
+    for (path, blob, content) in files {
+        let recipe = load_recipe(&mut chunks, &blob, content.len());
+        *content = Content::Recipe(recipe.map_err(source_error(&path))?);
+    }
+    Ok(())
 }
 
 fn create_special(

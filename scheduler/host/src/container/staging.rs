@@ -103,13 +103,17 @@ impl ContainerHost {
             let (images, fetched) = staged.map_err(offer_files_only)?;
             Ok::<_, HostError>((Some(images), None, fetched))
         };
-        // Neither is cancelled: its blocking work would outlive its directory.
-        let (files, images) = tokio::join!(Box::pin(files), Box::pin(images));
-        let ((files, from_files), (images, group, from_images)) = (files?, images?);
-        let own = [manifest.image];
-        for image in spec.group.as_ref().map_or(&own[..], |plan| &plan.images) {
-            self.images.local.open(*image, report).await?;
-        }
+        let lower = async {
+            let own = [manifest.image];
+            for image in spec.group.as_ref().map_or(&own[..], |plan| &plan.images) {
+                self.images.local.open(*image, report).await?;
+            }
+            Ok::<_, HostError>(())
+        };
+        // None is cancelled: its blocking work would outlive its directory.
+        let (files, images, lower) =
+            tokio::join!(Box::pin(files), Box::pin(images), Box::pin(lower));
+        let ((files, from_files), (images, group, from_images), ()) = (files?, images?, lower?);
         Ok(StagedCheckpoint {
             files,
             images,

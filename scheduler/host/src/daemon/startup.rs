@@ -210,6 +210,7 @@ async fn build_context(
         cache,
         engine: engine.clone(),
         unsealed: Arc::default(),
+        used_keys: Arc::default(),
         rescuer: None,
     };
     // First: the processes that the runtime has to end may be waiting for their disks.

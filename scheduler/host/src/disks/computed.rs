@@ -24,6 +24,7 @@ use crate::disks::served_disk::ServedDisk;
 use crate::disks::server::mount_file;
 use crate::disks::supplier::{Base, Supplier};
 use crate::error::{Context, HostError, Result};
+use crate::store::first_reads::{FirstReads, Subject};
 use crate::store::history::restore_error;
 use crate::store::transfer::{Fetcher, Store};
 
@@ -260,7 +261,9 @@ impl ComputedDisks {
                     .encode_into(now, &file)
                     .map_err(|e| restore_error(&e))?;
                 let base = BaseFile::create(file, &layout).context(writing)?;
-                (layout.stamps, Form::Served(Base::new(base, Some(space))))
+                let reads = FirstReads::new(self.store.clone(), Subject::Disk, order.tree);
+                let base = Base::new(base, Some(space), Some(reads));
+                (layout.stamps, Form::Served(base))
             }
             None => {
                 let layout = placement.encode(now).map_err(|e| restore_error(&e))?;

@@ -1,5 +1,5 @@
-//! Fetches the contents that served disks lack: at once those that a server asks for, then their
-//! neighbours, and the rest in the background. `computed.rs` starts this for each disk.
+//! Fetches the contents that served disks lack: at once those that a server asks for or a read list
+//! names, then their neighbours, and the rest in the background. `computed.rs` starts this.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -15,7 +15,7 @@ use tidepool_fs::{TreeIndex, find_dropped_chunks};
 use tidepool_proto::{ChunkName, ErrorKind};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::spawn_blocking;
 
 use crate::disks::free_space::{DiskSpace, Promise};
@@ -23,11 +23,14 @@ use crate::disks::read_ahead::ReadAhead;
 use crate::disks::served_disk::ServedDisk;
 use crate::disks::server::LOST;
 use crate::error::{Context, HostError, Result};
+use crate::store::first_reads::FirstReads;
 use crate::store::history::restore_error;
 use crate::store::transfer::Store;
 
 /// The most pieces of one fetch.
 const BATCH_PIECES: usize = 128;
+/// One batch of a read list is written while the next arrives.
+const PARALLEL_LISTED: usize = 2;
 /// The background leaves the CPUs to the restore and its first command for so long.
 const HEAD_START: Duration = Duration::from_secs(1);
 /// The pause after a failed background fetch doubles up to this.
@@ -45,14 +48,24 @@ pub(super) struct Base {
     space: Mutex<Option<Promise>>,
     /// Held during fetches for a server, so that forks fetch a piece once.
     urgent: Semaphore,
+    /// `None` for the base of an earlier daemon, whose tree is unknown.
+    first_reads: Option<FirstReads>,
+    /// One disk fetches the listed pieces for all disks of the base.
+    has_listed: OnceCell<()>,
 }
 
 impl Base {
-    pub(super) fn new(file: BaseFile, space: Option<Promise>) -> Arc<Self> {
+    pub(super) fn new(
+        file: BaseFile,
+        space: Option<Promise>,
+        first_reads: Option<FirstReads>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             file,
             space: Mutex::new(space),
             urgent: Semaphore::new(1),
+            first_reads,
+            has_listed: OnceCell::new(),
         })
     }
 
@@ -70,7 +83,7 @@ impl Base {
         let missing = file.list_missing(0..u64::MAX).context("reading a base")?;
         // Without that space, its fetches wait.
         let space = space.promise(missing.len() as u64 * PIECE_BYTES, "the base of a disk");
-        let base = Self::new(file, space.ok());
+        let base = Self::new(file, space.ok(), None);
         known.insert(inode, base.clone());
         Ok(base)
     }
@@ -202,6 +215,10 @@ impl Supplier {
         let pieces: Vec<u64> = serde_json::from_str(&line).map_err(HostError::caused_by)?;
         let window = ahead.choose_window(&pieces, BATCH_PIECES as u64);
         self.is_wanted.store(true, Relaxed);
+        if let Some(reads) = &base.first_reads {
+            reads.note_parts(pieces.iter().copied().chain(window.clone()));
+            reads.wait_for_batches(&pieces).await;
+        }
         let _urgent = base.urgent.acquire().await;
         if !self.fetch_on_thread(base, pieces).await? {
             let _ = server.write_all(&[LOST]).await;
@@ -213,7 +230,21 @@ impl Supplier {
         Ok(())
     }
 
+    async fn fetch_listed(self: &Arc<Self>, base: &Arc<Base>) {
+        let Some(reads) = &base.first_reads else {
+            return;
+        };
+        let measure = |piece: u64| (piece < base.file.count_pieces()).then_some(PIECE_BYTES);
+        let fetch = |pieces: Vec<u64>| async move {
+            self.fetch_on_thread(base, pieces).await.unwrap_or(false)
+        };
+        reads.fetch_listed(PARALLEL_LISTED, measure, fetch).await;
+    }
+
     async fn fill(self: &Arc<Self>, base: &Arc<Base>) {
+        base.has_listed
+            .get_or_init(|| self.fetch_listed(base))
+            .await;
         tokio::time::sleep(HEAD_START).await;
         let mut pause = HEAD_START;
         for first in (0..base.file.count_pieces()).step_by(BATCH_PIECES) {
@@ -254,12 +285,9 @@ impl Supplier {
     /// Fetches sorted pieces. Returns false if the store has lost some. The others arrive even so.
     fn fetch(&self, base: &BaseFile, pieces: &[u64]) -> Result<bool> {
         let (mut source, mut is_whole) = (self.store.fetcher(), true);
-        for run in pieces
-            .chunk_by(|a, b| a + 1 == *b)
-            .flat_map(|run| run.chunks(BATCH_PIECES))
-        {
-            let fetched = base.fetch(run[0]..run[0] + run.len() as u64, &mut source);
-            match (fetched.map_err(|e| restore_error(&e)), run) {
+        for batch in pieces.chunks(BATCH_PIECES) {
+            let fetched = base.fetch(batch.iter().copied(), &mut source);
+            match (fetched.map_err(|e| restore_error(&e)), batch) {
                 (Ok(()), _) => {}
                 (Err(e), _) if e.kind != ErrorKind::Corruption => return Err(e),
                 (Err(e), [piece]) => {
@@ -268,7 +296,7 @@ impl Supplier {
                     is_whole = false;
                 }
                 (Err(_), _) => {
-                    for piece in run {
+                    for piece in batch {
                         is_whole &= self.fetch(base, &[*piece])?;
                     }
                 }

@@ -304,7 +304,9 @@ impl Launcher {
     ) -> Result<RunningSandbox> {
         let instance = started.instance;
         local.pristine = started.pristine;
+        let keys = &self.context.store.used_keys;
         Ok(RunningSandbox {
+            _used_keys: (!past.is_adopted).then(|| keys.track_instance(sandbox.id, local.epoch)),
             proxy: RunningProxy::start(&self.context, sandbox, &instance).await?,
             egress: RunningEgress::start(&self.context, sandbox, &instance, local.epoch, past)
                 .await?,

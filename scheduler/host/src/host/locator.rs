@@ -14,6 +14,7 @@ use crate::error::{HostError, Result};
 use crate::host::registry::Registry;
 use crate::membership::Membership;
 use crate::sandbox::Sandbox;
+use crate::store::head::Head;
 use crate::store::transfer::Store;
 
 /// How long the description of a sandbox waits for its present record.
@@ -89,11 +90,16 @@ impl Locator<'_> {
             }
         }
         // It runs nowhere, or another sandbox has its name by now.
-        let sandbox = self.sandboxes.look_up(which).await?;
-        if let Some(location) = self.find_location(membership, sandbox.id).await? {
+        let (sandbox, guess) = self.sandboxes.look_up_with_head(which).await?;
+        let known = sandbox.info();
+        let (location, head) = tokio::join!(
+            self.find_location(membership, sandbox.id),
+            self.store.read_head(sandbox.id, guess)
+        );
+        if let Some(location) = location? {
             return Ok(location);
         }
-        self.refresh_stopped(&sandbox).await?;
+        note_head(&sandbox, &known, head)?;
         Ok(Location::Here(sandbox))
     }
 
@@ -273,20 +279,33 @@ impl Locator<'_> {
 
     /// Reads the newest turn of a sandbox that runs nowhere. Other hosts may have run it meanwhile.
     pub(crate) async fn refresh_stopped(&self, sandbox: &Sandbox) -> Result<()> {
-        // If the state is locked, the task that locked it has newer information.
-        let Some(mut state) = sandbox.try_lock_turn_state() else {
-            return Ok(());
-        };
-        let known = self.store.client.sandbox(sandbox.id).await?;
-        let Some(known) = known.filter(|_| state.running.is_none()) else {
-            return Ok(());
-        };
-        (state.epoch, state.turn) = (known.epoch, known.last_turn);
-        let head = self.store.head(sandbox.id).await?;
-        state.previous = head.map(|(id, manifest, _)| (id, manifest));
-        sandbox.publish(&state);
-        Ok(())
+        let known = sandbox.info();
+        let head = self.store.read_head(sandbox.id, sandbox.guess_head());
+        note_head(sandbox, &known, head.await)
     }
+}
+
+/// Notes the newest turn of a sandbox that runs nowhere. `known` is from before the reading.
+fn note_head(sandbox: &Sandbox, known: &SandboxInfo, head: Result<Head>) -> Result<()> {
+    // If the state is locked, the task that locked it has newer information.
+    let Some(mut state) = sandbox
+        .try_lock_turn_state()
+        .filter(|s| s.running.is_none())
+    else {
+        return Ok(());
+    };
+    let Head { stored, newest } = match head {
+        Err(e) if e.kind == ErrorKind::NotFound => return Ok(()),
+        head => head?,
+    };
+    // The sandbox may have run here during the reading. A backup can also take it back in time.
+    let here = (state.epoch, state.turn);
+    if here == (known.epoch, known.turn) || here <= (stored.epoch, stored.last_turn) {
+        (state.epoch, state.turn) = (stored.epoch, stored.last_turn);
+        state.previous = newest.map(|(turn, manifest)| (turn.checkpoint, manifest));
+        sandbox.publish(&state);
+    }
+    Ok(())
 }
 
 fn is_any_untried(hosts: &[HostRecord], assignment: &Assignment) -> bool {

@@ -21,6 +21,7 @@ use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{Context, HostError, Result};
 use crate::sandbox::record::SandboxRecord;
 use crate::sandbox::{Sandbox, TurnState};
+use crate::store::head::HeadGuess;
 
 /// The fewest digits of an id that name a sandbox.
 const MIN_PREFIX: usize = 4;
@@ -186,27 +187,34 @@ impl Registry {
 
     /// As [`Self::find`], but always asks the store, and forgets what `which` no longer names.
     pub(crate) async fn look_up(&self, which: &str) -> Result<Arc<Sandbox>> {
+        Ok(self.look_up_with_head(which).await?.0)
+    }
+
+    /// As [`Self::look_up`], with the newest turn that the store has named.
+    pub(crate) async fn look_up_with_head(&self, which: &str) -> Result<(Arc<Sandbox>, HeadGuess)> {
         let client = &self.context.store.client;
         // Listed before the question, so that a sandbox that is made meanwhile is not forgotten.
         let (mut suspects, prefixed) = {
             let known = self.known.read();
             (known.list_named(which), known.list_prefixed(which))
         };
-        let mut stored = match client.sandbox_by_name(which).await {
+        let ids = expand_prefix(strip_team(which));
+        let whole_id = ids.as_ref().filter(|ids| ids.start() == ids.end());
+        let by_id = async { Some(client.sandbox(*whole_id?.start()).await) };
+        let (by_name, by_id) = tokio::join!(client.sandbox_by_name(which), by_id);
+        let mut stored = match by_name {
             Ok(stored) => Vec::from_iter(stored),
             // The store is of a release that cannot look up a name.
             Err(e) if e.kind() == ErrorKind::Invalid => {
                 self.learn_all().await?;
-                return self.find(which);
+                return Ok((self.find(which)?, HeadGuess::default()));
             }
             Err(e) => return Err(e.into()),
         };
-        if let Some(ids) = expand_prefix(strip_team(which)).filter(|_| stored.is_empty()) {
-            let (first, last) = ids.into_inner();
-            stored = if first == last {
-                Vec::from_iter(client.sandbox(first).await?)
-            } else {
-                client.sandboxes_between(first, last).await?
+        if let Some(ids) = ids.filter(|_| stored.is_empty()) {
+            stored = match by_id {
+                Some(found) => Vec::from_iter(found?),
+                None => client.sandboxes_between(*ids.start(), *ids.end()).await?,
             };
             suspects.extend(prefixed);
         }
@@ -219,7 +227,9 @@ impl Registry {
                 self.remove(sandbox.id);
             }
         }
-        self.find(which)
+        let sandbox = self.find(which)?;
+        let own = stored.iter().find(|record| record.id == sandbox.id);
+        Ok((sandbox, own.map(HeadGuess::of_stored).unwrap_or_default()))
     }
 
     /// Learns the sandboxes of the store, and forgets those that are gone.

@@ -1,5 +1,5 @@
-//! Fetches the contents that an image lacks on this host: at once those that a program opens, and
-//! the rest in the background. `local.rs` starts this for each incomplete image.
+//! Fetches the contents that an image lacks on this host: at once those that a program opens or
+//! the image's read list names, and the rest in the background. `local.rs` starts this.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -20,6 +20,7 @@ use crate::disks::detached_mount::name_descriptor;
 use crate::error::{Context, HostError, Result};
 use crate::images::dirs::{ImageDir, ImageDirs, Mark};
 use crate::images::hook::{ImageHook, LOST, SOCKET};
+use crate::store::first_reads::{FirstReads, Subject};
 use crate::store::history::restore_error;
 use crate::store::transfer::Store;
 
@@ -28,6 +29,8 @@ const BATCH_BYTES: u64 = 8 << 20;
 const BATCH_FILES: usize = 256;
 /// One batch is written while the next arrives.
 const PARALLEL_BATCHES: usize = 2;
+/// The first command is about to wait for the batches of the read list.
+const PARALLEL_LISTED: usize = 6;
 /// Bounds the threads and the memory that a sandbox can take by opening many files at once.
 const PARALLEL_REQUESTS: usize = 16;
 /// The background fetch leaves this time to the start of the first sandbox.
@@ -42,6 +45,7 @@ pub(super) struct IncompleteImage {
     dirs: ImageDirs,
     dir: ImageDir,
     tree: ImageTree,
+    first_reads: FirstReads,
     hook: Mutex<Option<Arc<ImageHook>>>,
     /// The numbers of the hook's requests that are being served.
     requests: watch::Sender<BTreeSet<u64>>,
@@ -52,6 +56,7 @@ pub(super) struct IncompleteImage {
 impl IncompleteImage {
     pub(super) fn new(store: Store, dirs: ImageDirs, dir: ImageDir, tree: ImageTree) -> Arc<Self> {
         Arc::new(Self {
+            first_reads: FirstReads::new(store.clone(), Subject::Image, tree.id()),
             store,
             dirs,
             dir,
@@ -88,8 +93,20 @@ impl IncompleteImage {
         UnixListener::bind(path).context("listening for the image hook")
     }
 
-    /// Fetches the contents that the hooks ask for. It never ends.
+    /// Fetches the listed contents, and those that the hooks ask for. It never ends.
     pub(super) async fn serve(self: Arc<Self>, listener: UnixListener) {
+        tokio::join!(self.fetch_listed(), self.answer_hooks(listener));
+    }
+
+    async fn fetch_listed(self: &Arc<Self>) {
+        let measure = |part: u64| Some(self.tree.contents().get(part as usize)?.content.len());
+        let fetch = |parts: Vec<u64>| async move { self.fetch_parts(parts).await.is_ok() };
+        self.first_reads
+            .fetch_listed(PARALLEL_LISTED, measure, fetch)
+            .await;
+    }
+
+    async fn answer_hooks(self: &Arc<Self>, listener: UnixListener) {
         loop {
             match listener.accept().await {
                 Ok((hook, _)) => drop(tokio::spawn(self.clone().serve_request(hook))),
@@ -100,8 +117,9 @@ impl IncompleteImage {
 
     /// Serves the hooks and fetches in the background, until the image is complete.
     pub(super) async fn fill(self: Arc<Self>, listener: UnixListener) {
-        let serve = self.clone().serve(listener);
+        let serve = self.answer_hooks(listener);
         let fetch = async {
+            self.fetch_listed().await;
             let mut pause = HEAD_START;
             loop {
                 tokio::time::sleep(pause).await;
@@ -146,21 +164,12 @@ impl IncompleteImage {
         let Some(name) = ContentName::parse(line.trim_end().as_bytes()) else {
             return;
         };
-        let (this, request) = (
-            self.clone(),
-            self.next_request.fetch_add(1, Ordering::AcqRel),
-        );
+        let request = self.next_request.fetch_add(1, Ordering::AcqRel);
         self.requests.send_if_modified(|open| open.insert(request));
-        let _slot = self.request_slots.acquire().await;
-        let fetched = tokio::task::spawn_blocking(move || {
-            let content = this.tree.find_content(&name);
-            let content = content.ok_or_else(|| HostError::not_found("the image lacks it"))?;
-            this.fetch(std::slice::from_ref(content))
-        });
-        let fetched = fetched.await;
+        let fetched = self.fetch_opened(&name).await;
         self.requests.send_if_modified(|open| open.remove(&request));
         // After other errors the hook asks again.
-        if let Ok(Err(e)) = fetched
+        if let Err(e) = fetched
             && matches!(e.kind, ErrorKind::Corruption | ErrorKind::NotFound)
         {
             tracing::error!(content = %name, error = %e, "cannot fetch a file of an image");
@@ -168,8 +177,24 @@ impl IncompleteImage {
         }
     }
 
+    async fn fetch_opened(self: &Arc<Self>, name: &ContentName) -> Result<()> {
+        let position = self.tree.locate_content(name);
+        let part = position.ok_or_else(|| HostError::not_found("the image lacks it"))? as u64;
+        self.first_reads.note_parts([part]);
+        self.first_reads.wait_for_batches(&[part]).await;
+        let _slot = self.request_slots.acquire().await;
+        self.fetch_parts(vec![part]).await
+    }
+
+    /// Fetches contents by their positions.
+    async fn fetch_parts(self: &Arc<Self>, parts: Vec<u64>) -> Result<()> {
+        let this = self.clone();
+        let fetch = move || this.fetch(parts.iter().map(|at| &this.tree.contents()[*at as usize]));
+        tokio::task::spawn_blocking(fetch).await?
+    }
+
     /// Fetches those of `contents` that this host lacks. Each gets its name only when it is whole.
-    fn fetch(&self, contents: &[FileContent]) -> Result<()> {
+    fn fetch<'a>(&self, contents: impl IntoIterator<Item = &'a FileContent>) -> Result<()> {
         let mut files = Vec::new();
         for content in contents {
             if !self.dirs.share_content(&self.dir, &content.name) {

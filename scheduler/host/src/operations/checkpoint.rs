@@ -60,7 +60,9 @@ pub(crate) async fn find_newest_checkpoint(
     host: &Host,
     sandbox: &Sandbox,
 ) -> Result<(CheckpointId, Manifest)> {
-    let head = host.store.head(sandbox.id).await?;
-    head.map(|(id, manifest, _)| (id, manifest))
+    let head = host.store.read_head(sandbox.id, sandbox.guess_head());
+    let newest = head.await?.newest;
+    newest
+        .map(|(turn, manifest)| (turn.checkpoint, manifest))
         .ok_or_else(|| HostError::not_found(format!("{} has no checkpoint", sandbox.record.name)))
 }

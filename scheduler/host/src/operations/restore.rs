@@ -33,6 +33,7 @@ use crate::progress::Reporter;
 use crate::sandbox::limits::read_limits;
 use crate::sandbox::restore_plan::RestorePlan;
 use crate::sandbox::{Sandbox, TurnState};
+use crate::store::head::Head;
 use crate::turn::deferred::Rerun;
 use crate::turn::record::build_host_record;
 
@@ -65,6 +66,8 @@ struct Target {
     since: Instant,
     /// The time from `since` until the checkpoint was staged.
     fetch_time: Duration,
+    /// The head under the new epoch, if the restore has taken that epoch during the staging.
+    head: Option<Head>,
 }
 
 /// Returns the request that replaces a repeated one, whose sandbox has died since its first try.
@@ -111,14 +114,17 @@ impl<'a> Restore<'a> {
             // Wait for the start: an earlier try of this request may have begun it.
             drop(sandbox.lock_turn_state().await);
         }
-        let done = self.find_earlier_result(&request).await?;
+        let done = self.find_earlier_result(&request);
         if let Some(mut state) = dead {
+            let (done, target) = tokio::join!(done, self.find_target(&request));
             // If this request succeeded before, the sandbox died since and may have newer turns.
-            let newest = ask_for_newest(&request);
-            let request = if done.is_some() { &newest } else { &request };
-            return self.revive_or_stay_stopped(&mut state, request).await;
+            let target = match done? {
+                Some(_) => self.find_target(&ask_for_newest(&request)).await,
+                None => target,
+            };
+            return self.revive_or_stay_stopped(&mut state, target?).await;
         }
-        if let Some(done) = done {
+        if let Some(done) = done.await? {
             return Ok(done);
         }
         if !request.force {
@@ -150,12 +156,12 @@ impl<'a> Restore<'a> {
     async fn revive_or_stay_stopped(
         &self,
         state: &mut TurnState,
-        request: &RestoreRequest,
+        target: Target,
     ) -> Result<RestoreInfo> {
         let (claims, sandbox) = (&self.host.claims, self.sandbox);
-        let wants_other_state = request.checkpoint.is_some() || request.files_only;
+        let wants_other_state = !target.is_newest || target.files_only;
         let stays_stopped = wants_other_state && !claims.is_wanted(sandbox.id).await?;
-        let restored = self.revive(state, request).await;
+        let restored = self.revive_to(state, target).await;
         if restored.is_err()
             && stays_stopped
             && let Err(e) = claims.stop_assignment(sandbox.id).await
@@ -171,9 +177,13 @@ impl<'a> Restore<'a> {
         state: &mut TurnState,
         request: &RestoreRequest,
     ) -> Result<RestoreInfo> {
-        let (host, sandbox) = (self.host, self.sandbox);
         // Check the target before the claim: a claimed sandbox starts even if this request fails.
         let target = self.find_target(request).await?;
+        self.revive_to(state, target).await
+    }
+
+    async fn revive_to(&self, state: &mut TurnState, mut target: Target) -> Result<RestoreInfo> {
+        let (host, sandbox) = (self.host, self.sandbox);
         // A host that is alone wakes any sandbox, and puts others to sleep for it.
         let is_admitted = self.is_unattended || (host.membership.is_none() && sandbox.is_asleep());
         let demand = host.describe_stored(sandbox, &target.plan.manifest);
@@ -184,21 +194,22 @@ impl<'a> Restore<'a> {
         } else {
             QuotaShare::of(host, sandbox).reserve().await?;
         }
-        self.claim_sandbox().await?;
-        // Discard the dead copy's files before fetching. If space is short, wait for their
-        // deletion.
-        host.launcher.tear_down(sandbox, state).await?;
-        sandbox.advance(state, LifeEvent::BeginStart);
-        host.sandboxes.starts.notify_one();
-        let size = target.stored.upper_bytes;
-        self.report.progress("making room", 0, None);
-        host.disks
-            .trash
-            .wait_for_space(size + host.limits.count_reserved_disk())
-            .await;
-        let earlier = sandbox.lock_staged_ahead().await.take();
-        let earlier = earlier.map(|ahead| ahead.checkpoint);
-        let restored = match self.stage(&target, earlier).await {
+        // A cluster starts a claimed sandbox from its newest checkpoint even if this staging fails,
+        // so an early epoch fences nobody needlessly.
+        let will_start = host.membership.is_some() && target.is_newest && !target.files_only;
+        let staged = if will_start && !sandbox.dir.0.exists() {
+            let taking = async {
+                self.begin_start(state).await?;
+                Ok::<_, HostError>(self.take_epoch(state).await)
+            };
+            let (head, staged) = tokio::join!(taking, Box::pin(self.stage_for_dead(&target)));
+            head?.map(|head| target.head = Some(head)).and(staged)
+        } else {
+            // The dead instance's files go first, since the new files may need their space.
+            self.begin_start(state).await?;
+            self.stage_for_dead(&target).await
+        };
+        let restored = match staged {
             Ok(staged) => self.switch_to(state, target, staged).await,
             Err(e) => Err(e),
         };
@@ -206,6 +217,35 @@ impl<'a> Restore<'a> {
             sandbox.advance(state, LifeEvent::Ended);
         }
         restored.context(format!("restoring {}", sandbox.record.name))
+    }
+
+    /// Claims a dead sandbox, and discards the remains of its last instance.
+    async fn begin_start(&self, state: &mut TurnState) -> Result<()> {
+        self.claim_sandbox().await?;
+        self.host.launcher.tear_down(self.sandbox, state).await?;
+        self.sandbox.advance(state, LifeEvent::BeginStart);
+        self.host.sandboxes.starts.notify_one();
+        Ok(())
+    }
+
+    /// Stages a checkpoint. If space is short, first waits for the deletion of discarded files.
+    async fn stage_for_dead(&self, target: &Target) -> Result<Box<dyn Staged>> {
+        let bytes = target.stored.upper_bytes + self.host.limits.count_reserved_disk();
+        self.report.progress("making room", 0, None);
+        self.host.disks.trash.wait_for_space(bytes).await;
+        let earlier = self.sandbox.lock_staged_ahead().await.take();
+        self.stage(target, earlier.map(|ahead| ahead.checkpoint))
+            .await
+    }
+
+    /// Fences all earlier instances, and then reads the head, which they can no longer change.
+    async fn take_epoch(&self, state: &mut TurnState) -> Result<Head> {
+        let (store, sandbox) = (&self.host.store, self.sandbox);
+        let acquired = store
+            .client
+            .acquire_sandbox(sandbox.id, sandbox.assignment());
+        state.epoch = acquired.await?;
+        store.read_head(sandbox.id, sandbox.guess_head()).await
     }
 
     /// Fetches a checkpoint while the old sandbox runs on, then switches to it.
@@ -349,6 +389,7 @@ impl<'a> Restore<'a> {
             key: request.key.clone(),
             since,
             fetch_time: Duration::ZERO,
+            head: None,
         };
         self.verify_if_asked(&mut target).await?;
         Ok(target)
@@ -384,11 +425,12 @@ impl<'a> Restore<'a> {
         staged: Box<dyn Staged>,
     ) -> Result<RestoreInfo> {
         let (host, sandbox) = (self.host, self.sandbox);
-        let assignment = sandbox.assignment();
-        let acquired = host.store.client.acquire_sandbox(sandbox.id, assignment);
-        state.epoch = acquired.await?;
+        let head = match target.head.take() {
+            Some(head) => head,
+            None => self.take_epoch(state).await?,
+        };
         sandbox.advance(state, LifeEvent::BeginStart);
-        let started = self.start_target(state, &mut target, staged);
+        let started = self.start_target(state, &mut target, staged, head);
         let fetched_bytes = match started.await {
             Ok(fetched) => fetched,
             Err(e) => {
@@ -439,17 +481,18 @@ impl<'a> Restore<'a> {
         state: &mut TurnState,
         target: &mut Target,
         mut staged: Box<dyn Staged>,
+        Head { stored, newest }: Head,
     ) -> Result<u64> {
         let (host, sandbox) = (self.host, self.sandbox);
-        let store = &host.store;
-        let (head, (_, record)) =
-            tokio::try_join!(store.head(sandbox.id), sandbox.load_record(store))?;
-        let newer = head.as_ref().filter(|(id, ..)| *id != target.checkpoint);
+        let record = sandbox.open_record(&host.store, &stored)?;
+        let head = (newest.as_ref()).map(|(turn, manifest)| (turn.checkpoint, manifest, turn.turn));
+        let newest_turn = newest.as_ref().map(|(turn, _)| turn);
+        let newer = head.filter(|(id, ..)| *id != target.checkpoint);
         let newer = newer.filter(|_| target.is_newest);
         // Turns were committed while the checkpoint was fetched, or the sandbox was resized.
         if newer.is_some() || read_limits(&record.spec) != target.limits {
             if let Some((newest, manifest, _)) = newer {
-                (target.checkpoint, target.stored) = (*newest, manifest.clone());
+                (target.checkpoint, target.stored) = (newest, manifest.clone());
             }
             target.plan = host.plan_restore(&record, target.stored.clone(), target.files_only)?;
             self.verify_if_asked(target).await?;
@@ -458,13 +501,12 @@ impl<'a> Restore<'a> {
         let fetched = target.verified_bytes + staged.fetched_bytes();
         target.has_all_files = staged.has_all_files()?;
         target.fetch_time = target.since.elapsed();
-        if let Some((_, newest, _)) = head.as_ref().filter(|_| self.is_unattended) {
-            target.paused_ms = sandbox.read_pause(&host.store, newest).await?;
+        if let Some((_, newest, _)) = head.filter(|_| self.is_unattended) {
+            target.paused_ms = record.find_pause(&host.store, newest)?;
         }
-        let newest_turn = sandbox.load_newest_if_journaled(host).await?;
+        let journaled = newest_turn.filter(|_| record.durability == ResultDurability::Journaled);
         // An acknowledged command without a checkpoint has to run again, even in a pause.
-        let must_run =
-            target.is_newest && newest_turn.as_ref().is_some_and(|t| t.rerun().is_some());
+        let must_run = target.is_newest && journaled.is_some_and(|t| t.rerun().is_some());
         let running = host.launcher.start_staged(
             sandbox,
             state.epoch,
@@ -476,16 +518,18 @@ impl<'a> Restore<'a> {
         state.turn = head.as_ref().map_or(TurnNo(0), |(_, _, turn)| *turn);
         state.previous = Some((target.checkpoint, target.stored.clone()));
         let goes_back = head.is_none_or(|(id, _, _)| id != target.checkpoint);
-        let drops_command = self.settle_unsaved_turn(state, target, newest_turn).await?;
+        let drops_command = self
+            .settle_unsaved_turn(state, target, journaled.cloned())
+            .await?;
         if goes_back || drops_command || !target.key.is_empty() {
-            self.record_restore(state, target).await?;
+            self.record_restore(state, target, newest_turn).await?;
         }
         if target.plan.notes.lacks_processes.is_some() {
             self.journal_lost_jobs(state, target).await?;
         }
-        if !self.is_unattended {
+        if !self.is_unattended && record.pause.is_some() {
             sandbox.write_pause(&host.store, state.epoch, None).await?;
-        } else if sandbox.sleep.since_ms().is_some() {
+        } else if record.asleep_since_ms.is_some() {
             sandbox.write_sleep(&host.store, state.epoch, None).await?;
         }
         Ok(fetched)
@@ -533,7 +577,12 @@ impl<'a> Restore<'a> {
 
     /// Commits a turn that names the restored checkpoint. A later restore then starts from that
     /// checkpoint, and a repeated request finds its key.
-    async fn record_restore(&self, state: &mut TurnState, target: &Target) -> Result<()> {
+    async fn record_restore(
+        &self,
+        state: &mut TurnState,
+        target: &Target,
+        known: Option<&TurnRecord>,
+    ) -> Result<()> {
         let (host, sandbox) = (self.host, self.sandbox);
         let (turn, checkpoint) = (TurnNo(state.turn.0 + 1), target.checkpoint);
         let key = match target.key.as_str() {
@@ -544,7 +593,10 @@ impl<'a> Restore<'a> {
         let mut record = build_host_record(turn, &key, command, Verdict::Clean, checkpoint);
         // Journaled answers are replayed only if the newest turn names this checkpoint too.
         // Otherwise `unseen_from` is `None`, and the agent gets new answers.
-        let newest = host.store.newest_turn(sandbox.id).await?;
+        let newest = match known.filter(|known| known.turn == state.turn) {
+            Some(known) => Some(known.clone()),
+            None => host.store.newest_turn(sandbox.id).await?,
+        };
         let same = newest.filter(|newest| newest.checkpoint == checkpoint);
         record.conversation.unseen_from = same.and_then(|r| r.conversation.unseen_from);
         sandbox.commit_record(host, state, &record).await

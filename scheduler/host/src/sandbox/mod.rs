@@ -64,6 +64,8 @@ use crate::sandbox::restore_plan::NO_USER_NAMESPACE;
 use crate::sandbox::settings::Settings;
 use crate::sandbox::sleep::SleepState;
 use crate::state::lease::PauseMark;
+use crate::store::head::HeadGuess;
+use crate::store::used_keys::TrackedKeys;
 
 /// A sandbox's description lists so many of its waiting writes.
 pub(crate) const MAX_WAITING_WRITES: usize = 100;
@@ -172,6 +174,8 @@ impl TurnState {
 
 /// A sandbox that runs here.
 pub struct RunningSandbox {
+    /// `None` after an adoption, since a commit of the earlier daemon may still arrive.
+    pub(crate) _used_keys: Option<TrackedKeys>,
     pub(crate) instance: Arc<dyn Instance>,
     pub(crate) init: InitClient,
     pub(crate) jobs: OpenJobs,
@@ -356,6 +360,15 @@ impl Sandbox {
     /// Makes a new turn state visible to readers.
     pub(crate) fn publish(&self, turn_state: &TurnState) {
         Self::copy_to_public(turn_state, &mut self.public.lock());
+    }
+
+    /// Returns the newest turn that this host has seen.
+    pub(crate) fn guess_head(&self) -> HeadGuess {
+        let public = self.public.lock();
+        HeadGuess {
+            turn: public.turn,
+            checkpoint: public.checkpoint,
+        }
     }
 
     fn copy_to_public(turn_state: &TurnState, p: &mut Public) {

@@ -25,17 +25,19 @@ fn renew_after_sleep(record: &mut SandboxRecord) {
     }
 }
 
-impl Sandbox {
-    /// Reads since when the sandbox is paused. `newest` is its newest checkpoint.
-    pub(crate) async fn read_pause(&self, store: &Store, newest: &Manifest) -> Result<Option<u64>> {
-        let Some(pause) = self.load_record(store).await?.1.pause else {
+impl SandboxRecord {
+    /// Returns since when the sandbox is paused. `newest` is its newest checkpoint.
+    pub(crate) fn find_pause(&self, store: &Store, newest: &Manifest) -> Result<Option<u64>> {
+        let Some(pause) = &self.pause else {
             return Ok(None);
         };
         // A host of an older release runs a sandbox without ending its pause.
         let has_run_since = newest.turn > pause.turn && !store.open_notes(newest)?.paused;
         Ok((!has_run_since).then_some(pause.since_ms))
     }
+}
 
+impl Sandbox {
     /// Notes since when the sandbox is paused, or that it is not. That also ends a sleep.
     pub(crate) async fn write_pause(
         &self,
@@ -101,11 +103,25 @@ impl Sandbox {
         &self,
         store: &Store,
     ) -> Result<(StoredSandbox, SandboxRecord)> {
-        let absent = || HostError::not_found(format!("{} was removed", self.record.name));
-        let stored = store.client.sandbox(self.id).await?.ok_or_else(absent)?;
-        let record = SandboxRecord::open(store, &stored)?.ok_or_else(absent)?;
-        self.learn_record(stored.meta_version, &record);
-        self.learn_labels(&stored);
+        let stored = store.client.sandbox(self.id).await?;
+        let stored = stored.ok_or_else(|| self.describe_removal())?;
+        let record = self.open_record(store, &stored)?;
         Ok((stored, record))
+    }
+
+    /// Opens a record that was just read, and notes its settings.
+    pub(crate) fn open_record(
+        &self,
+        store: &Store,
+        stored: &StoredSandbox,
+    ) -> Result<SandboxRecord> {
+        let record = SandboxRecord::open(store, stored)?.ok_or_else(|| self.describe_removal())?;
+        self.learn_record(stored.meta_version, &record);
+        self.learn_labels(stored);
+        Ok(record)
+    }
+
+    fn describe_removal(&self) -> HostError {
+        HostError::not_found(format!("{} was removed", self.record.name))
     }
 }

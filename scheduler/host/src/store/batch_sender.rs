@@ -28,6 +28,8 @@ const BATCH_BYTES: usize = 4 << 20;
 const IN_FLIGHT: usize = 4;
 /// After this many new bytes in a row, batches are put without asking which chunks are missing.
 const NEW_BYTES_TO_SKIP_PINS: u64 = 32 << 20;
+/// Sending so few bytes needlessly costs less than the round trip of a pin.
+const SMALL_BATCH_BYTES: usize = 64 << 10;
 
 /// How much an upload sent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -46,6 +48,7 @@ pub(super) struct Batch {
     /// The plaintexts, one after another.
     plain: Vec<u8>,
     chunks: Vec<Offer>,
+    skips_pin: bool,
 }
 
 struct Offer {
@@ -69,13 +72,17 @@ impl Batch {
         self.chunks.is_empty()
     }
 
+    pub(super) fn skip_pin_if_small(&mut self) {
+        self.skips_pin = self.plain.len() <= SMALL_BATCH_BYTES;
+    }
+
     /// Takes the chunks if there are enough, and leaves room for as many.
     pub(super) fn take_if_full(&mut self) -> Option<Self> {
         let is_full = self.plain.len() >= BATCH_BYTES || self.chunks.len() >= BATCH_CHUNKS;
         is_full.then(|| {
             let next = Self {
                 plain: Vec::with_capacity(self.plain.len() + self.plain.len() / 8),
-                chunks: Vec::new(),
+                ..Self::default()
             };
             std::mem::replace(self, next)
         })
@@ -131,7 +138,7 @@ impl BatchSender {
             .offer(batch.chunks.iter().map(|offer| offer.name));
         let mut sent = Sent::default();
         // A put pins its chunks too.
-        if self.new_bytes.load(Ordering::Relaxed) < NEW_BYTES_TO_SKIP_PINS {
+        if !batch.skips_pin && self.new_bytes.load(Ordering::Relaxed) < NEW_BYTES_TO_SKIP_PINS {
             let names: Vec<ChunkName> = batch.chunks.iter().map(|offer| offer.name).collect();
             let pinned = self.client.pin(self.session, &names).await?;
             let missing: HashSet<ChunkName> = pinned.missing.into_iter().collect();

@@ -100,18 +100,6 @@ impl Store {
         })
     }
 
-    /// Reads the checkpoint of the newest committed state, and the number of the newest turn.
-    pub(crate) async fn head(
-        &self,
-        id: SandboxId,
-    ) -> Result<Option<(CheckpointId, Manifest, TurnNo)>> {
-        let Some(newest) = self.newest_turn(id).await? else {
-            return Ok(None);
-        };
-        let manifest = self.manifest(id, newest.checkpoint).await?;
-        Ok(Some((newest.checkpoint, manifest, newest.turn)))
-    }
-
     pub(crate) async fn newest_turn(&self, id: SandboxId) -> Result<Option<TurnRecord>> {
         let record = self.client.sandbox(id).await?;
         let Some(record) = record else {
@@ -120,14 +108,18 @@ impl Store {
         if record.last_turn == TurnNo(0) {
             return Ok(None);
         }
-        let newest = self.client.turns(id, record.last_turn, 1).await?;
+        self.read_last_turn(id, record.last_turn).await.map(Some)
+    }
+
+    pub(super) async fn read_last_turn(&self, id: SandboxId, last: TurnNo) -> Result<TurnRecord> {
+        let newest = self.client.turns(id, last, 1).await?;
         let Some(newest) = newest.first() else {
             return Err(HostError::new(
                 ErrorKind::Corruption,
                 "the newest turn's record is missing",
             ));
         };
-        self.open_turn(id, newest).await.map(Some)
+        self.open_turn(id, newest).await
     }
 
     /// Compares two file trees of the store.

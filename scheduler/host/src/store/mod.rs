@@ -3,6 +3,9 @@
 mod batch_sender;
 pub(crate) mod checkpoint_notes;
 pub mod chunk_cache;
+mod earlier_keys;
+pub(crate) mod first_reads;
+pub(crate) mod head;
 mod heartbeat;
 pub mod history;
 pub(crate) mod journal;
@@ -13,3 +16,4 @@ mod remains;
 pub(crate) mod rows;
 pub mod transfer;
 pub(crate) mod unsealed;
+pub(crate) mod used_keys;

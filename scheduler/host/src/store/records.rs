@@ -31,6 +31,7 @@ impl Store {
     /// Seals the record of a turn. Returns its idempotency key in the hashed form that the store
     /// sees, and the sealed record.
     pub(crate) fn seal_turn(&self, sandbox: SandboxId, record: &TurnRecord) -> (String, Vec<u8>) {
+        self.used_keys.note_key(sandbox, &record.key);
         let key = &self.key;
         let hidden = hide_key(key, sandbox, &record.key);
         (hidden, record.seal(key, sandbox, rand::random()))

@@ -33,6 +33,7 @@ use crate::store::batch_sender::{Batch, BatchSender};
 use crate::store::chunk_cache::ChunkCache;
 use crate::store::heartbeat::Heartbeat;
 use crate::store::unsealed::Unsealed;
+use crate::store::used_keys::UsedKeys;
 
 /// A fetch of many chunks is split into this many requests, each of at least so many names.
 const PARALLEL_GETS: usize = 4;
@@ -62,6 +63,7 @@ pub struct Store {
     pub cache: Option<Arc<ChunkCache>>,
     pub(crate) engine: Arc<Engine>,
     pub(crate) unsealed: Arc<Unsealed>,
+    pub(crate) used_keys: Arc<UsedKeys>,
     /// Its fetchers ask this before they report a lost chunk.
     pub(crate) rescuer: Option<Arc<dyn Rescuer>>,
 }
@@ -103,6 +105,7 @@ impl Store {
             pinned: Mutex::default(),
             tx,
             task,
+            may_skip_pin: false,
         }
     }
 
@@ -163,6 +166,7 @@ pub struct Upload {
     pinned: Mutex<PinnedNames>,
     tx: mpsc::Sender<Batch>,
     task: JoinHandle<Result<Sent>>,
+    may_skip_pin: bool,
 }
 
 /// Names that were pinned without a sink, and the lowest round of those answers.
@@ -181,6 +185,11 @@ struct Offered {
 }
 
 impl Upload {
+    /// Sends a small last batch without asking which of its chunks the store lacks.
+    pub(crate) fn skip_small_pin(&mut self) {
+        self.may_skip_pin = true;
+    }
+
     /// Returns a sink for blocking code.
     pub fn sink(&self) -> UploadSink {
         UploadSink {
@@ -225,7 +234,13 @@ impl Upload {
 
     /// Waits until all offered chunks are durable. All sinks must have been dropped.
     pub async fn finish(self) -> Result<Uploaded> {
-        let Offered { mut names, batch } = std::mem::take(&mut *self.offered.lock());
+        let Offered {
+            mut names,
+            mut batch,
+        } = std::mem::take(&mut *self.offered.lock());
+        if self.may_skip_pin {
+            batch.skip_pin_if_small();
+        }
         if !batch.is_empty() {
             // If the sender has stopped, its task has the error.
             let _ = self.tx.send(batch).await;
@@ -344,7 +359,8 @@ impl Fetcher {
         };
         let parts = names.chunks(names.len().div_ceil(PARALLEL_GETS).max(NAMES_PER_GET));
         let gets = try_join_all(parts.map(|part| self.store.client.get(part)));
-        let bodies = self.runtime.block_on(gets);
+        let span = tracing::trace_span!("fetch", chunks = names.len());
+        let bodies = self.runtime.block_on(gets.instrument(span));
         let bodies = bodies.map_err(|e| SourceError::Failed {
             name: *first,
             reason: chain(&e),

@@ -197,7 +197,12 @@ impl Sandbox {
         // Without store addresses, the store runs in this process and fills this host's disk.
         let is_embedded = host.config.store.is_empty();
         let share = is_embedded.then(|| host.disks.space.begin_turn(self.taken_disk_space()));
-        host.store.upload(share, priority.clone())
+        let mut upload = host.store.upload(share, priority.clone());
+        // A host that is alone with its own store has no network to cross.
+        if !is_embedded || host.lease.is_some() {
+            upload.skip_small_pin();
+        }
+        upload
     }
 
     /// Asks the store for the newest turn if a commit failed before: the store may have it all the

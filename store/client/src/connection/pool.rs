@@ -223,7 +223,7 @@ fn configure_tls(
 ) -> Result<quinn::ClientConfig, ClientError> {
     let tls = tls_config(identity, wire::ALPN);
     let mut tls = tls.map_err(|text| ClientError::new(ErrorKind::Invalid, text))?;
-    tls.transport_config(transport::connection(transport::all_loopback(addrs)));
+    tls.transport_config(transport::client_connection(transport::all_loopback(addrs)));
     Ok(tls)
 }
 

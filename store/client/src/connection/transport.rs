@@ -6,8 +6,8 @@
 //!   sides.
 //! - The initial congestion window suits a fast local network, so that a body need not wait for it
 //!   to grow.
-//! - The window of a client's connection exceeds those of its streams together. Streams that a node
-//!   leaves unread for want of memory cannot block the others.
+//! - A node's window for a client's connection exceeds those of its streams together. Streams that
+//!   the node leaves unread for want of memory cannot block the others.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -36,6 +36,8 @@ const PEER_IDLE_TIMEOUT_MS: u32 = 5_000;
 
 const STREAM_WINDOW: u32 = 512 << 10;
 const CONNECTION_WINDOW: u32 = (MAX_STREAMS + 16) * STREAM_WINDOW;
+/// A client reads every response at once, so its window can hold the longest response with bodies.
+const RESPONSE_WINDOW: u32 = 6 << 20;
 /// Longer messages are bulk transfers and yield to short ones.
 pub const SHORT: usize = 64 << 10;
 /// The requested kernel buffer of a socket, for each direction.
@@ -67,13 +69,22 @@ fn build_base_config() -> TransportConfig {
     config
 }
 
-/// Returns the settings of a client's connection. Loopback carries large datagrams without
-/// discovery.
+/// Returns the settings of a client's connection, for the node's end.
 pub fn connection(loopback: bool) -> Arc<TransportConfig> {
+    configure_connection(loopback, STREAM_WINDOW)
+}
+
+/// Returns the settings of a client's connection, for the client's end.
+pub fn client_connection(loopback: bool) -> Arc<TransportConfig> {
+    configure_connection(loopback, RESPONSE_WINDOW)
+}
+
+/// Loopback carries large datagrams without discovery.
+fn configure_connection(loopback: bool, stream_window: u32) -> Arc<TransportConfig> {
     let mut config = build_base_config();
     config
         .initial_mtu(if loopback { MTU } else { MIN_MTU })
-        .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
+        .stream_receive_window(VarInt::from_u32(stream_window))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
         .send_window(32 << 20)
         .keep_alive_interval(Some(KEEP_ALIVE))

@@ -5,6 +5,7 @@
 //! shard after all, its part is split anew. Pinning or putting a chunk twice is harmless.
 
 use std::collections::BTreeMap;
+use std::io::Write;
 use std::time::Duration;
 
 use tidepool_proto::wire::{request, response};
@@ -30,6 +31,7 @@ impl Router {
     #[inline(never)]
     pub(crate) fn call(&self, op: request::Op) -> BoxFuture<'_, Result<response::Op, ClientError>> {
         Box::pin(async move {
+            tracing::trace!(request = name_request(&op), "asking the store");
             match op {
                 request::Op::Pin(_) | request::Op::Put(_) => self.call_chunk_op(op).await,
                 op => {
@@ -137,6 +139,14 @@ impl Router {
             .map(|(group, part)| (Route::Leader(group), part))
             .collect()
     }
+}
+
+/// Returns the name of an operation, without formatting its fields.
+fn name_request(op: &request::Op) -> String {
+    let mut start = [0u8; 24];
+    let _ = write!(&mut start[..], "{op:?}");
+    let name = start.into_iter().take_while(u8::is_ascii_alphabetic);
+    name.map(char::from).collect()
 }
 
 /// Pauses before a request is split again: briefly for as long as an election lasts, then longer.

@@ -1,18 +1,18 @@
 //! The packs of memory pages that page servers read, one file each for the whole host.
 //!
 //! `staged_images.rs` claims the packs of a checkpoint. They are fetched in the background,
-//! or at once when a server asks, and deleted when nothing claims them.
+//! or at once when a server asks or a read list names them, and deleted when nothing claims them.
 
 use std::collections::{HashMap, HashSet};
 use std::io::Write;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::fs::{CWD, Mode, mkfifoat};
 use tidepool_fs::{ChunkSink, ChunkSource, SourceError};
-use tidepool_proto::{ChunkName, ErrorKind, MAX_CHUNK_LEN};
+use tidepool_proto::{ChunkName, ErrorKind, MAX_CHUNK_LEN, TreeId};
 use tidepool_runtime::PackDir;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
@@ -23,10 +23,13 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::container::memory::pack_order::EarlierCheckpoint;
 use crate::disks::free_space::{DiskSpace, Promise};
 use crate::error::{Context, HostError, Result};
+use crate::store::first_reads::{FirstReads, Subject};
 use crate::store::transfer::{Fetcher, Store, source_error};
 
 /// The packs of one fetch in the background. A waiting process may queue behind them.
 const BATCH_PACKS: usize = 8;
+/// One batch of a read list is written while the next arrives.
+const PARALLEL_LISTED: usize = 2;
 /// Fewer missing packs arrive so soon that their order does not matter.
 const LEAST_SORTED_PACKS: usize = 64;
 /// The background leaves the CPUs to the restore for so long.
@@ -43,6 +46,14 @@ pub(crate) struct PackCache {
     /// The packs that the store has lost. Servers find a file for each.
     lost: Mutex<HashSet<[u8; 32]>>,
     background: Semaphore,
+    /// The claimed dumps that lacked packs.
+    learners: Mutex<Vec<Weak<DumpReads>>>,
+}
+
+/// The read list of a dump, and the numbers that its packs have in that list.
+struct DumpReads {
+    reads: FirstReads,
+    parts: HashMap<ChunkName, u64>,
 }
 
 /// Keeps packs on this host, and fetches those that are missing.
@@ -51,7 +62,8 @@ pub(crate) struct PackClaim {
     names: Vec<ChunkName>,
     /// Closes when the last pack is here or lost.
     fetching: watch::Receiver<()>,
-    _task: AbortOnDropHandle<()>,
+    /// Its result keeps the read list learning.
+    _task: AbortOnDropHandle<Option<Arc<DumpReads>>>,
 }
 
 /// Reads chunks from the cache or the store, and keeps the claimed ones.
@@ -85,6 +97,7 @@ impl PackCache {
             begun: Mutex::default(),
             lost: Mutex::default(),
             background: Semaphore::new(1),
+            learners: Mutex::default(),
         });
         tokio::spawn(this.clone().answer_servers(requests.context(&opening)?));
         Ok(this)
@@ -93,16 +106,18 @@ impl PackCache {
     /// Claims packs if the disk has space for them, and none is known to be lost.
     pub(crate) fn try_claim(
         self: &Arc<Self>,
+        dump: TreeId,
         names: &[[u8; 32]],
         space: &Arc<DiskSpace>,
         earlier: Option<EarlierCheckpoint>,
     ) -> Option<PackClaim> {
         let missing = names.iter().filter(|name| !self.dir.pack(name).exists());
         let missing = Vec::from_iter(missing);
+        let dump = (!missing.is_empty()).then_some(dump);
         let earlier = earlier.filter(|_| missing.len() >= LEAST_SORTED_PACKS);
         let space = space.promise((missing.len() * MAX_CHUNK_LEN) as u64, "memory");
         let space = space.ok().filter(|_| !self.has_lost(missing))?;
-        Some(self.claim(names, Some(space), earlier))
+        Some(self.claim(names, Some(space), earlier, dump))
     }
 
     pub(crate) fn claim(
@@ -110,6 +125,7 @@ impl PackCache {
         names: &[[u8; 32]],
         space: Option<Promise>,
         earlier: Option<EarlierCheckpoint>,
+        dump: Option<TreeId>,
     ) -> PackClaim {
         let names = Vec::from_iter(names.iter().copied().map(ChunkName));
         let mut claims = self.claims.lock();
@@ -118,12 +134,14 @@ impl PackCache {
         }
         let (this, mut all, (done, fetching)) = (self.clone(), names.clone(), watch::channel(()));
         let task = tokio::spawn(async move {
-            tokio::time::sleep(HEAD_START).await;
+            let listed = async { Some(this.fetch_listed(dump?, &all).await) };
+            let (learner, ()) = tokio::join!(listed, tokio::time::sleep(HEAD_START));
             if let Some(earlier) = earlier {
                 earlier.sort_packs(&this.store, &mut all).await;
             }
             this.fetch_all(&all).await;
             drop((space, done));
+            learner
         });
         PackClaim {
             cache: self.clone(),
@@ -131,6 +149,27 @@ impl PackCache {
             fetching,
             _task: AbortOnDropHandle::new(task),
         }
+    }
+
+    /// Fetches the packs in the read list of a dump. The list learns while the result lives.
+    async fn fetch_listed(self: &Arc<Self>, dump: TreeId, names: &[ChunkName]) -> Arc<DumpReads> {
+        let learner = Arc::new(DumpReads {
+            reads: FirstReads::new(self.store.clone(), Subject::Memory, dump),
+            parts: names.iter().copied().zip(0..).collect(),
+        });
+        self.learners.lock().retain(|old| old.strong_count() > 0);
+        self.learners.lock().push(Arc::downgrade(&learner));
+        let measure = |part: u64| (part < names.len() as u64).then_some(MAX_CHUNK_LEN as u64);
+        let fetch = |parts: Vec<u64>| {
+            let task =
+                self.begin_fetch(&Vec::from_iter(parts.iter().map(|at| names[*at as usize])));
+            async move { task.await.unwrap_or(false) }
+        };
+        learner
+            .reads
+            .fetch_listed(PARALLEL_LISTED, measure, fetch)
+            .await;
+        learner
     }
 
     fn has_lost<'a>(&self, names: impl IntoIterator<Item = &'a [u8; 32]>) -> bool {
@@ -164,6 +203,9 @@ impl PackCache {
         while requests.read_exact(&mut name.0).await.is_ok() {
             // After a failure, the server asks again.
             self.begin_fetch(&[name]);
+            for dump in self.learners.lock().iter().filter_map(Weak::upgrade) {
+                dump.reads.note_parts(dump.parts.get(&name).copied());
+            }
         }
     }
 

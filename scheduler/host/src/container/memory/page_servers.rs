@@ -29,7 +29,10 @@ impl PageServers {
                     Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
                     names => {
                         let names = names.context(format!("reading {}", file.display()))?;
-                        claims.insert(name, Arc::new(packs.claim(names.as_chunks().0, None, None)));
+                        claims.insert(
+                            name,
+                            Arc::new(packs.claim(names.as_chunks().0, None, None, None)),
+                        );
                     }
                 },
             }

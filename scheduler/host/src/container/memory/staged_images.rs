@@ -173,7 +173,7 @@ impl ContainerHost {
             else {
                 return Ok(None);
             };
-            let claim = packs.try_claim(memory.packs(), &space, earlier);
+            let claim = packs.try_claim(tree, memory.packs(), &space, earlier);
             Ok(claim.map(|claim| (dump, memory, left_out, claim)))
         });
         let planned = planned.await?.map_err(|e| restore_error(&e))?;
@@ -228,6 +228,7 @@ fn plan_images(
     least_bytes: u64,
 ) -> Result<Option<(Dump, LazyMemory, u64)>, RestoreError> {
     let mut dump = DumpTree::load(tree, source)?;
+    dump.fetch_recipes(|_| true)?;
     let stored = StoredImages {
         descriptions: dump.read_files(StoredImages::is_description)?,
         pages: dump.read_recipes(|name| name.starts_with("pages-"))?,

@@ -129,12 +129,19 @@ impl Exec {
         let mut using = Some(use_sandbox(host, sandbox).await?);
         let _shown = self.show_command().await?;
         self.catch_up_on_checkpoint().await;
+        // Without a lease, another host may have taken the sandbox and run the command.
+        let mut may_skip_journal = host.membership.as_ref().is_some_and(|m| m.has_lease());
         let state = loop {
-            let epoch = sandbox.info().epoch;
-            if let Some(turn) = host.store.find_turn(sandbox.id, key).await? {
+            let (epoch, newest) = (sandbox.info().epoch, sandbox.guess_head().turn);
+            let skips_journal = std::mem::take(&mut may_skip_journal)
+                && host.store.rules_out_key(sandbox.id, epoch, newest, key);
+            if !skips_journal && let Some(turn) = host.store.find_turn(sandbox.id, key).await? {
                 return self.replay(turn).await;
             }
             let state = self.lock_to_start().await?;
+            if skips_journal && state.running.is_none() {
+                continue;
+            }
             // If a restore changed the epoch meanwhile, look in the journal again: the previous
             // holder may have committed this key just before.
             if state.epoch == epoch || state.running.is_none() {

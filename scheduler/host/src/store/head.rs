@@ -1,0 +1,77 @@
+//! Reads a sandbox's record together with its newest turn and checkpoint, for restores and for
+//! descriptions of stopped sandboxes.
+
+use tidepool_proto::manifest::Manifest;
+use tidepool_proto::turn::TurnRecord;
+use tidepool_proto::{CheckpointId, SandboxId, TurnNo};
+use tidepool_store_client::SandboxRecord as StoredSandbox;
+
+use crate::error::{HostError, Result};
+use crate::store::transfer::Store;
+
+/// The newest committed state of a sandbox.
+pub(crate) struct Head {
+    pub(crate) stored: StoredSandbox,
+    /// The newest turn, and the manifest of its checkpoint. `None` before the first commit.
+    pub(crate) newest: Option<(TurnRecord, Manifest)>,
+}
+
+/// The turn that is probably the newest, and its checkpoint.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct HeadGuess {
+    pub(crate) turn: TurnNo,
+    pub(crate) checkpoint: Option<CheckpointId>,
+}
+
+impl HeadGuess {
+    pub(crate) fn of_stored(stored: &StoredSandbox) -> Self {
+        Self {
+            turn: stored.last_turn,
+            checkpoint: stored.head,
+        }
+    }
+}
+
+impl Store {
+    /// Reads the checkpoint of the newest committed state, and the number of the newest turn.
+    pub(crate) async fn head(
+        &self,
+        id: SandboxId,
+    ) -> Result<Option<(CheckpointId, Manifest, TurnNo)>> {
+        let newest = self.read_head(id, HeadGuess::default()).await?.newest;
+        Ok(newest.map(|(turn, manifest)| (turn.checkpoint, manifest, turn.turn)))
+    }
+
+    /// Takes one round trip if the guess is right, and two otherwise. The result is the same.
+    pub(crate) async fn read_head(&self, id: SandboxId, guess: HeadGuess) -> Result<Head> {
+        let guessed = async {
+            guess.checkpoint?;
+            self.read_with_manifest(id, guess).await.ok()
+        };
+        let (stored, guessed) = tokio::join!(self.client.sandbox(id), Box::pin(guessed));
+        let absent = || HostError::not_found("the store does not know the sandbox");
+        let stored = stored?.ok_or_else(absent)?;
+        let mut newest = guessed.filter(|(turn, _)| turn.turn == stored.last_turn);
+        if newest.is_none() && stored.last_turn != TurnNo(0) {
+            let read = self.read_with_manifest(id, HeadGuess::of_stored(&stored));
+            newest = Some(Box::pin(read).await?);
+        }
+        Ok(Head { stored, newest })
+    }
+
+    /// The sealed turn decides which checkpoint counts, since a store node cannot forge the turn.
+    async fn read_with_manifest(
+        &self,
+        id: SandboxId,
+        guess: HeadGuess,
+    ) -> Result<(TurnRecord, Manifest)> {
+        let guessed = async { Some(self.manifest(id, guess.checkpoint?).await) };
+        let (turn, guessed) = tokio::join!(self.read_last_turn(id, guess.turn), guessed);
+        let turn = turn?;
+        let manifest = match guessed.filter(|_| guess.checkpoint == Some(turn.checkpoint)) {
+            Some(manifest) => manifest?,
+            None => self.manifest(id, turn.checkpoint).await?,
+        };
+        Ok((turn, manifest))
+    }
+}

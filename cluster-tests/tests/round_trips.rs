@@ -18,7 +18,10 @@ pub(crate) fn count_parts(host: &TestHost, metric: &str, of: &str) -> u64 {
 
 fn list_contents(host: &TestHost) -> Vec<Vec<u8>> {
     let pool = fs::read_dir(host.state().join("fs/contents")).unwrap();
-    pool.map(|entry| fs::read(entry.unwrap().path()).unwrap())
+    let paths = pool.map(|entry| entry.unwrap().path());
+    paths
+        .filter(|path| !path.ends_with("boot"))
+        .map(|path| fs::read(path).unwrap())
         .collect()
 }
 

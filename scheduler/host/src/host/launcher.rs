@@ -352,16 +352,17 @@ impl Launcher {
         // `None` lets the host choose the interval. These checkpoints stop if no job keeps a clone.
         let checkpoints = Arc::new(begin_checkpoints(&self.context, sandbox, None));
         let mut jobs = OpenJobs::default();
+        let committed = sandbox.take_restored_key(running.local.epoch);
         for member in running.list_members() {
             for job in member.init.list().await? {
                 let (key, has_ended) = (job.job, job.status.is_some());
-                let ended_in_parent = is_fork && has_ended;
+                let is_settled = (is_fork && has_ended) || committed.as_ref() == Some(&key);
                 if key == SERVICE_JOB {
                     continue;
                 }
                 if is_file_job(&key) {
                     tokio::spawn(discard_job(member.init.clone(), key));
-                } else if !ended_in_parent && store.find_turn(sandbox.id, &key).await?.is_none() {
+                } else if !is_settled && store.find_turn(sandbox.id, &key).await?.is_none() {
                     jobs.insert_unfollowed(key.clone(), checkpoints.clone());
                     jobs.set_service(&key, member.service.clone());
                 } else if has_ended {

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use tidepool_proto::api::{SandboxInfo, SandboxState};
 use tidepool_proto::hosts::{Assignment, Host as HostRecord, HostState};
 use tidepool_proto::{ErrorKind, ErrorReason, SandboxId};
@@ -81,16 +82,26 @@ impl Locator<'_> {
             let text = "this host cannot reach its cluster; ask another one";
             return Err(HostError::unavailable(ErrorReason::HostUnavailable, text));
         }
+        let mut look_up = self.sandboxes.look_up_with_head(which).boxed();
         if let Ok(sandbox) = known {
             if sandbox.state() != SandboxState::Dead {
                 return Ok(Location::Here(sandbox));
             }
-            if let Some(location) = self.find_location(membership, sandbox.id).await? {
+            let mut location = self.find_location(membership, sandbox.id).boxed();
+            // The look-up begins at once, but a sandbox that runs somewhere does not wait for it.
+            let location = tokio::select! {
+                location = &mut location => location,
+                found = &mut look_up, if sandbox.may_be_stopped() => {
+                    look_up = std::future::ready(found).boxed();
+                    location.await
+                }
+            };
+            if let Some(location) = location? {
                 return Ok(location);
             }
         }
         // It runs nowhere, or another sandbox has its name by now.
-        let (sandbox, guess) = self.sandboxes.look_up_with_head(which).await?;
+        let (sandbox, guess) = look_up.await?;
         let known = sandbox.info();
         let (location, head) = tokio::join!(
             self.find_location(membership, sandbox.id),

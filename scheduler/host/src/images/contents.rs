@@ -35,6 +35,9 @@ const PARALLEL_LISTED: usize = 6;
 const PARALLEL_REQUESTS: usize = 16;
 /// The background fetch leaves this time to the start of the first sandbox.
 const HEAD_START: Duration = Duration::from_secs(1);
+/// While programs keep opening missing files, the background waits up to so many head starts. The
+/// read list would otherwise lack the files that the background has brought first.
+const MAX_HEAD_STARTS: usize = 10;
 /// The pause after a failed background fetch doubles up to this.
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -120,20 +123,31 @@ impl IncompleteImage {
         let serve = self.answer_hooks(listener);
         let fetch = async {
             self.fetch_listed().await;
+            self.give_head_start().await;
             let mut pause = HEAD_START;
             loop {
-                tokio::time::sleep(pause).await;
                 let Err(e) = self.fetch_all().await else {
                     return;
                 };
                 let image = self.dir.0.display();
                 tracing::warn!(%image, error = %e, "cannot fetch an image, trying again");
                 pause = (pause * 2).min(LONGEST_PAUSE);
+                tokio::time::sleep(pause).await;
             }
         };
         tokio::select! {
             () = serve => {}
             () = fetch => {}
+        }
+    }
+
+    async fn give_head_start(&self) {
+        for _ in 0..MAX_HEAD_STARTS {
+            let before = self.next_request.load(Ordering::Acquire);
+            tokio::time::sleep(HEAD_START).await;
+            if self.next_request.load(Ordering::Acquire) == before {
+                return;
+            }
         }
     }
 

@@ -116,7 +116,12 @@ impl<'a> Restore<'a> {
         }
         let done = self.find_earlier_result(&request);
         if let Some(mut state) = dead {
-            let (done, target) = tokio::join!(done, self.find_target(&request));
+            let likely = state.previous.as_ref().map(|(_, manifest)| manifest);
+            let roots = self
+                .host
+                .store
+                .cache_roots(likely.filter(|_| request.checkpoint.is_none()));
+            let (done, target, ()) = tokio::join!(done, self.find_target(&request), roots);
             // If this request succeeded before, the sandbox died since and may have newer turns.
             let target = match done? {
                 Some(_) => self.find_target(&ask_for_newest(&request)).await,
@@ -202,7 +207,11 @@ impl<'a> Restore<'a> {
                 self.begin_start(state).await?;
                 Ok::<_, HostError>(self.take_epoch(state).await)
             };
-            let (head, staged) = tokio::join!(taking, Box::pin(self.stage_for_dead(&target)));
+            let turns = host.store.read_turns(sandbox.id, target.stored.turn, 1);
+            let staging = Box::pin(self.stage_for_dead(&target));
+            let (head, staged, turns) = tokio::join!(taking, staging, turns);
+            let turn = turns.unwrap_or_default().pop();
+            sandbox.note_restored_key(state.epoch, turn.map(|turn| turn.record.key));
             head?.map(|head| target.head = Some(head)).and(staged)
         } else {
             // The dead instance's files go first, since the new files may need their space.

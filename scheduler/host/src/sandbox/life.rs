@@ -56,6 +56,12 @@ impl Sandbox {
         self.public.lock().life.state()
     }
 
+    /// Returns false if the last look has found it on another host, or on its way to a host.
+    pub(crate) fn may_be_stopped(&self) -> bool {
+        let reason = self.public.lock().life.explain_absence();
+        matches!(reason, ErrorReason::Dead | ErrorReason::Interrupted)
+    }
+
     pub(crate) fn is_asleep(&self) -> bool {
         self.sleep.since_ms().is_some() && self.state() == SandboxState::Dead
     }

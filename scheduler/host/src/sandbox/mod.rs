@@ -92,6 +92,8 @@ pub struct Sandbox {
     turn_state: tokio::sync::Mutex<TurnState>,
     start_or_removal: tokio::sync::Mutex<()>,
     small_writes: tokio::sync::Mutex<()>,
+    /// The key of the committed turn whose checkpoint the instance of this epoch starts from.
+    restored_key: parking_lot::Mutex<Option<(Epoch, String)>>,
     transaction: tokio::sync::Mutex<()>,
     /// Bytes that its turns added to the store since the disk is nearly full.
     taken_disk_space: Arc<AtomicU64>,
@@ -295,6 +297,7 @@ impl Sandbox {
             turn_state: tokio::sync::Mutex::new(turn_state),
             start_or_removal: tokio::sync::Mutex::default(),
             small_writes: tokio::sync::Mutex::default(),
+            restored_key: Default::default(),
             transaction: tokio::sync::Mutex::default(),
             taken_disk_space: Arc::default(),
         };
@@ -360,6 +363,16 @@ impl Sandbox {
     /// Makes a new turn state visible to readers.
     pub(crate) fn publish(&self, turn_state: &TurnState) {
         Self::copy_to_public(turn_state, &mut self.public.lock());
+    }
+
+    pub(crate) fn note_restored_key(&self, epoch: Epoch, key: Option<String>) {
+        *self.restored_key.lock() = key.map(|key| (epoch, key));
+    }
+
+    /// Returns a key that is known to be committed. The restored init may still have its job.
+    pub(crate) fn take_restored_key(&self, epoch: Epoch) -> Option<String> {
+        let (noted, key) = self.restored_key.lock().take()?;
+        (noted == epoch).then_some(key)
     }
 
     /// Returns the newest turn that this host has seen.

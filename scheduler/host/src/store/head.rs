@@ -1,9 +1,10 @@
 //! Reads a sandbox's record together with its newest turn and checkpoint, for restores and for
 //! descriptions of stopped sandboxes.
 
+use tidepool_fs::ChunkSource;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::TurnRecord;
-use tidepool_proto::{CheckpointId, SandboxId, TurnNo};
+use tidepool_proto::{CheckpointId, ChunkName, SandboxId, TurnNo};
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 
 use crate::error::{HostError, Result};
@@ -57,6 +58,18 @@ impl Store {
             newest = Some(Box::pin(read).await?);
         }
         Ok(Head { stored, newest })
+    }
+
+    /// Brings the roots of a checkpoint's trees into the chunk cache, while a restore still checks
+    /// its request. The staging reports any error.
+    pub(crate) async fn cache_roots(&self, likely: Option<&Manifest>) {
+        let Some(manifest) = likely.filter(|_| self.cache.is_some()) else {
+            return;
+        };
+        let mut roots = vec![ChunkName(manifest.upper.0)];
+        roots.extend(manifest.processes.as_ref().map(|p| ChunkName(p.tree.0)));
+        let mut source = self.fetcher();
+        let _ = tokio::task::spawn_blocking(move || source.get(&roots)).await;
     }
 
     /// The sealed turn decides which checkpoint counts, since a store node cannot forge the turn.

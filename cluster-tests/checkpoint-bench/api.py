@@ -132,6 +132,12 @@ class Api:
             raise BenchError(f"the checkpoint of {sandbox} lacks its processes: {reason}")
 
 
+def require_cold(restored: dict[str, Any]) -> None:
+    """A start from a ready instance is fast, and must not pass for a whole restore."""
+    if "ready_for_ms" in restored:
+        raise BenchError(f"{restored['sandbox']['name']} has started from a ready instance")
+
+
 def read_events(path: str, response: http.client.HTTPResponse) -> Iterator[dict[str, Any]]:
     for line in response:
         if not line.strip():

@@ -16,6 +16,8 @@ RATIOS = {
     "fork_after_turn_ratio_500mb": ("fork_after_turn_500mb_ms", "runc_fork_500mb_ms"),
     "forks_32_ratio": ("forks_32_ms", "runc_restore_500mb_ms"),
     "forks_32_memory_ratio": ("forks_32_memory_bytes", "parent_memory_bytes"),
+    "ready_fork_ratio": ("ready_fork_ms", "ready_fork_first_ms"),
+    "ready_rollback_ratio": ("ready_rollback_ms", "ready_rollback_first_ms"),
     "create_ratio": ("create_ms", "runc_run_ms"),
     "create_first_ratio": ("create_first_ms", "runc_run_ms"),
     "cold_image_ratio": ("cold_image_ms", "tar_x_ms"),

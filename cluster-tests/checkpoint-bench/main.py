@@ -10,6 +10,7 @@ parts:
   durable    a dump of 1 GiB until it is committed, in a cluster of three hosts
   fork       a fork of a running process with 500 MB
   forks      32 forks of it: their time and their memory
+  ready      forks and rollbacks of it in a series, beside the first of the series
   create     a new sandbox, beside `runc run`
   image      a new sandbox on a host that lacks its image of 1 GB, beside `tar x`
   delay      the round trips to the store of a restore, a first command and a turn
@@ -39,6 +40,7 @@ import delay_part
 import file_parts
 import group_part
 import memory_parts
+import ready_part
 import untouched_part
 import volume_part
 import workspace_part
@@ -53,7 +55,7 @@ from workload import build_root
 OPS = Path(__file__).resolve().parents[2] / "ops"
 EARLIER_RELEASE = "b337477"
 PARTS = ["small", "1gib", "durable", "fork", "forks", "create", "image", "upload", "idle"]
-PARTS += ["untouched", "workspace", "group", "delay"]
+PARTS += ["untouched", "workspace", "group", "delay", "ready"]
 
 
 def parse_options() -> argparse.Namespace:
@@ -137,6 +139,7 @@ def measure(name: str, part: Part, options: argparse.Namespace) -> None:
         "durable": memory_parts.measure_durable,
         "fork": memory_parts.measure_fork,
         "forks": memory_parts.measure_many_forks,
+        "ready": ready_part.measure_series,
         "create": file_parts.measure_create,
         "image": lambda part: file_parts.measure_cold_image(part, options.small_root),
         "delay": lambda part: delay_part.measure_round_trips(

@@ -2,7 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-from api import Api, Turn
+from api import Api, Turn, require_cold
 from baseline import Container, run_container
 from daemons import run_cluster
 from machine import BenchError, flush_disk, now_ms, read_held_memory, read_sandbox_memory
@@ -95,6 +95,7 @@ def measure_fork(part: Part) -> None:
         def time_fork(figure: str, verifies: bool) -> None:
             began_ms = now_ms()
             made = api.work(f"sandboxes/{parent.sandbox}/fork", {"name": "fork"})
+            require_cold(made)
             fork = Server(api, made["sandbox"]["id"], parent.written)
             turn = fork.ask("count")
             add(f"{figure}_ms", turn.responded_ms - began_ms)

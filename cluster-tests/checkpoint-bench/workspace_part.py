@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from api import Api, Turn
+from api import Api, Turn, require_cold
 from daemons import SeparateStore
 from launcher import wait_until
 from machine import BenchError, flush_disk, now_ms, sum_counters
@@ -86,6 +86,7 @@ class Stopwatch:
         flush_disk(self.part.directory)
         name, began_ms = f"workspace_{figure}_{workspace.size}", now_ms()
         result = self.api.work(f"sandboxes/{workspace.sandbox}/{action}", request)
+        require_cold(result)
         turn = self.api.exec(result["sandbox"]["id"], "cat", FIRST_FILE)
         if turn.output != workspace.first_text:
             raise BenchError(f"{FIRST_FILE} has another content after a {figure}")

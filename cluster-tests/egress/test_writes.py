@@ -143,6 +143,19 @@ def test_rollbacks_forks_backups_and_retention_know_the_ledger(create, host, cli
     wait_until("the entries expire", lambda: not box.egress.list_writes())
 
 
+def test_ready_instances_know_a_write_that_left_while_they_waited(create, host):
+    box = create("--writes once")
+    box.start("sleep infinity")
+    checkpoint = box.checkpoint()
+    assert box.keep_ready(checkpoint, forks=1, rollback=True).shortfall is None
+    expect(box, (PAY, "201 - 1"))
+    with box.fork(checkpoint=checkpoint) as fork:
+        assert box.keep_ready(checkpoint).forks == 0
+        expect(fork, (PAY, "201 replayed 1"))
+    assert "ready_for_ms" in host.cli(f"rollback {box.id} --to {checkpoint}")
+    expect(box, (PAY, "201 replayed 1"))
+
+
 def test_rejecting_fork_of_a_plain_sandbox_only_reads(create, outside):
     parent = create("--network")
     parent.start("sleep infinity")

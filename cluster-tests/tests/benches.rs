@@ -81,7 +81,7 @@ fn checkpoint_bench_counts_round_trips() {
 fn checkpoint_bench_times_dumps_and_restores() {
     let bench = build_checkpoint_bench();
     let parts = if is_long_run() {
-        "small,1gib,durable,fork,forks,create,image,upload,group"
+        "small,1gib,durable,fork,forks,ready,create,image,upload,group"
     } else {
         "1gib,upload"
     };

@@ -1,7 +1,7 @@
 //! Sandboxes that outlive their host: failover, a host that comes back, moves and drains.
 
 mod departures;
-mod leases;
+pub(crate) mod leases;
 mod links;
 mod repair;
 
@@ -362,7 +362,7 @@ fn running_sandbox_goes_on_if_the_processes_of_its_restore_fail() {
     assert_eq!(host.find_leftovers(&[id]), [""; 0]);
 }
 
-fn send_signal(signal: &str, pid: u32) {
+pub(crate) fn send_signal(signal: &str, pid: u32) {
     run_command("kill", &[signal, &pid.to_string()]);
 }
 

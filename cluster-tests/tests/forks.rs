@@ -1,6 +1,7 @@
 //! Many sandboxes that share state over several hosts, and requests that come twice.
 
 mod lazy_memory;
+mod ready;
 mod served_disks;
 
 use std::collections::BTreeSet;

@@ -21,6 +21,7 @@ mod images;
 mod lifetimes;
 pub mod logs;
 pub mod overview;
+mod ready;
 pub mod retention;
 mod sandboxes;
 pub mod store;
@@ -33,6 +34,7 @@ pub use history::*;
 pub use hosts::*;
 pub use images::*;
 pub use lifetimes::*;
+pub use ready::*;
 pub use sandboxes::*;
 
 use serde::{Deserialize, Serialize};

@@ -144,6 +144,7 @@ def list_valid_fields(operation):
         "fork_many": {"name": name, "names": [], "count": 1, "checkpoint": None},
         "fork_sandbox_strictly": {"name": name, "checkpoint": None},
         "fork_many_strictly": {"name": name, "names": [], "count": 1, "checkpoint": None},
+        "keep_ready": {"forks": 1, "ttl_s": 1},
         "set_secret": {"value": "value", "hosts": ["a.test"]},
         "create_token": {"team": "lab", "name": "holder"},
         "begin_transaction": {"key": ""},

@@ -11,7 +11,7 @@ use tidepool_cluster_tests::{Fleet, TestHost, run_command, wait_until};
 use super::{host_of, send_signal};
 
 /// Returns whether the instance of a sandbox on this host was asked to freeze.
-pub(super) fn is_frozen(host: &TestHost, id: &str) -> bool {
+pub(crate) fn is_frozen(host: &TestHost, id: &str) -> bool {
     let cgroups = fs::read_to_string(format!("/proc/{}/cgroup", host.processes(id)[0])).unwrap();
     let line = cgroups.lines().find(|line| line.contains(id)).unwrap();
     let cgroup = line.rsplit(':').next().unwrap();

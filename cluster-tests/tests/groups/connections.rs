@@ -62,6 +62,27 @@ fn connection_survives_restore_fork_rollback_sleep_and_restart() {
 }
 
 #[test]
+fn connection_and_volume_survive_the_wait_of_a_ready_instance() {
+    let host = TestHost::new();
+    create_group(&host, "g", describe_pair());
+    expect_number(&host, "g", 1);
+    let turn = &run(&host, "sandbox show g")["turn"];
+    run(
+        &host,
+        &format!("checkpoint ready g @{turn} --forks 1 --rollback"),
+    );
+    expect_number(&host, "g", 2);
+    for (name, line) in [("f", "fork g f --checkpoint"), ("g", "rollback g --to")] {
+        assert!(run(&host, &format!("{line} @{turn}"))["ready_for_ms"].is_u64());
+        expect_number(&host, name, 2);
+    }
+    run_in(&host, "g/db", "echo new >/data/v");
+    host.kill_and_restore("g");
+    expect_number(&host, "g", 3);
+    assert_eq!(run_in(&host, "g/app", "cat /shared/v"), "new");
+}
+
+#[test]
 fn connection_survives_a_move_and_a_killed_host() {
     let mut fleet = Fleet::new(3);
     create_group(fleet.host(0), "g", describe_pair());

@@ -298,6 +298,13 @@ Examples:
   tidepool turn list web --last 1 --evidence
   tidepool turn list web --json | jq '.[] | {turn, verdict}'";
 
+pub(crate) const CHECKPOINT_READY_AFTER: &str = "\
+The instances wait, frozen, on the sandbox's host, which removes them if it needs their memory.
+Without options, the command counts the instances that wait.
+
+Example:
+  tidepool checkpoint ready web @4 --forks 8 --rollback";
+
 pub(crate) const CHECKPOINT_CREATE_AFTER: &str = "\
 Every exec already ends with a checkpoint. Use this command to save what background processes have
 changed since then.

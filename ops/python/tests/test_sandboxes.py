@@ -81,9 +81,11 @@ def test_uploaded_image_is_tagged_moved_and_removed(client, tmp_path):
 def test_fork_and_rollback_start_at_their_checkpoint(sandbox):
     first = sandbox.exec("printf 1 >n").checkpoint
     sandbox.exec("printf 2 >n")
+    assert sandbox.keep_ready(first, forks=1) == tidepool.ReadyInfo(first, 1, False, None)
     with sandbox.fork(verify=True) as new, sandbox.fork_many(1, checkpoint=first)[0] as old:
         assert new.contents_verified and not sandbox.contents_verified
         assert (new.files.read("n"), old.files.read("n")) == (b"2", b"1")
+    assert sandbox.keep_ready(first).forks == 0
     sandbox.rollback(first, verify=True)
     assert sandbox.contents_verified and sandbox.files.read("n") == b"1"
     with pytest.raises(tidepool.ConflictError):

@@ -95,6 +95,17 @@ def parse_sandbox(fields: Json) -> SandboxInfo:
 
 
 @dataclass(frozen=True)
+class ReadyInfo:
+    """The instances of a checkpoint that wait for forks and for a rollback."""
+
+    checkpoint: str
+    forks: int
+    rollback: bool
+    shortfall: str | None
+    """Why fewer instances wait than the request asked for."""
+
+
+@dataclass(frozen=True)
 class ServiceStatus:
     """The program of a service of a group."""
 

@@ -22,6 +22,7 @@ from .records import (
     ExecResult,
     Json,
     OnExpiry,
+    ReadyInfo,
     SandboxInfo,
     ServiceStatus,
     parse_sandbox,
@@ -213,6 +214,24 @@ class AsyncSandbox:
                 await fork.remove()
             raise TidepoolError(f"{len(failed)} of {count} forks failed: {failed[0]['reason']}")
         return sorted(forks, key=lambda fork: (len(fork.name), fork.name))
+
+    async def keep_ready(
+        self,
+        checkpoint: str,
+        *,
+        forks: int | None = None,
+        rollback: bool | None = None,
+        ttl: int | None = None,
+    ) -> ReadyInfo:
+        """Restores a checkpoint ahead, so that so many forks, or a rollback, start at once.
+
+        The instances wait for `ttl` seconds, by default 300. `forks=0` and `rollback=False` remove
+        them. A host that cannot afford all instances gives its reason in `shortfall`.
+        """
+        url = f"{self._url}/checkpoints/{quote(checkpoint, safe='')}/ready"
+        request = {"forks": forks, "rollback": rollback, "ttl_s": ttl}
+        info = await self._api.call("POST", url, json=request)
+        return ReadyInfo(info["checkpoint"], info["forks"], info["rollback"], info.get("shortfall"))
 
     async def rollback(self, checkpoint: str, *, verify: bool = False) -> list[WriteInfo]:
         """Takes files and processes back to a checkpoint: an id, or a turn as `@N`.

@@ -148,6 +148,7 @@ class Sandbox(Wrapper[AsyncSandbox]):
     start_service = block(AsyncSandbox.start_service)
     checkpoint = block(AsyncSandbox.checkpoint)
     make_patch = block(AsyncSandbox.make_patch)
+    keep_ready = block(AsyncSandbox.keep_ready)
     fork = derive(AsyncSandbox.fork, wait_for_sandbox)
     fork_many = derive(AsyncSandbox.fork_many, wait_for_sandboxes)
     rollback = block(AsyncSandbox.rollback)

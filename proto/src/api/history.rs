@@ -155,6 +155,10 @@ pub struct RestoreInfo {
     /// The writes of the ledger that left after the checkpoint. No restore undoes them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub writes_not_undone: Vec<WriteInfo>,
+    /// Present if the sandbox began from a ready instance: the time for which that instance had
+    /// waited. Its clocks and timers have advanced by this time, as in a pause.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready_for_ms: Option<u64>,
     pub fetched_bytes: u64,
     /// The part of `duration_ms` until the checkpoint was ready to start.
     #[serde(default)]

@@ -544,6 +544,11 @@ pub fn show_checkpoint(sandbox: &str, checkpoint: &str) -> Call<CheckpointInfo> 
     get(&["sandboxes", sandbox, "checkpoints", checkpoint]).document()
 }
 
+pub fn keep_ready(sandbox: &str, checkpoint: &str, request: &KeepReady) -> Call<ReadyInfo> {
+    let path = ["sandboxes", sandbox, "checkpoints", checkpoint, "ready"];
+    post(&path).json(request).work()
+}
+
 pub fn remove_checkpoint(sandbox: &str, checkpoint: &str) -> Call<CheckpointInfo> {
     let path = ["sandboxes", sandbox, "checkpoints", checkpoint];
     Route::new(Method::DELETE, &path).document()

@@ -28,6 +28,8 @@ pub(crate) struct Metrics {
     answers: Family<Labels<1>, Counter>,
     pub(crate) turns_without_processes: Counter,
     pub(crate) restores_without_processes: Counter,
+    pub(crate) ready_instances_made: Counter,
+    pub(crate) ready_instances_used: Counter,
     pub(crate) reruns: Counter,
     pub(crate) diverged_reruns: Counter,
     unrecognized: Counter,
@@ -122,6 +124,18 @@ impl Metrics {
                 "prefetched_parts",
                 "Parts that this host has made available early, because a read list names them",
                 build_counters("of", &["image", "disk", "memory"]),
+            ),
+            ready_instances_made: add_metric(
+                r,
+                "ready_instances_made",
+                "Instances that were restored ahead of a fork or a rollback",
+                Counter::default(),
+            ),
+            ready_instances_used: add_metric(
+                r,
+                "ready_instances_used",
+                "Ready instances that a fork or a rollback has taken",
+                Counter::default(),
             ),
             reruns: add_metric(
                 r,

@@ -35,6 +35,8 @@ pub enum Shortcut {
     ChangedRanges,
     /// A container is made before the next sandbox of a series needs it.
     SpareContainers,
+    /// A checkpoint is restored before the next fork or rollback needs it.
+    ReadyInstances,
 }
 
 const NAMES: &[(Shortcut, &str)] = &[
@@ -49,6 +51,7 @@ const NAMES: &[(Shortcut, &str)] = &[
     (Shortcut::LazyMemory, "lazy-memory"),
     (Shortcut::ChangedRanges, "changed-ranges"),
     (Shortcut::SpareContainers, "spare-containers"),
+    (Shortcut::ReadyInstances, "ready-instances"),
 ];
 
 impl fmt::Display for Shortcut {

@@ -11,6 +11,7 @@ use crate::client::Client;
 use crate::commands::changes::diff_table;
 use crate::commands::merge::{MergeArgs, merge};
 use crate::commands::patch::{PatchOptions, print_patch};
+use crate::commands::ready::{ReadyArgs, keep_ready};
 use crate::failure::Failure;
 use crate::help;
 use crate::human;
@@ -64,6 +65,9 @@ pub(crate) enum CheckpointCommand {
         #[arg(long)]
         dry_run: bool,
     },
+    /// Restore a checkpoint ahead, so that forks and a rollback start at once
+    #[command(after_help = help::CHECKPOINT_READY_AFTER)]
+    Ready(ReadyArgs),
     /// Bring the file changes of a fork back into a sandbox
     #[command(long_about = help::CHECKPOINT_MERGE, after_help = help::CHECKPOINT_MERGE_AFTER)]
     Merge(MergeArgs),
@@ -125,6 +129,7 @@ pub(crate) async fn run(
             checkpoints,
             dry_run,
         } => remove_checkpoints(&sandbox.name, &checkpoints, dry_run, client, ui).await,
+        CheckpointCommand::Ready(args) => keep_ready(args, client, ui).await,
         CheckpointCommand::Merge(args) => merge(args, client, ui).await,
     }
 }

@@ -25,6 +25,7 @@ pub(crate) mod merge;
 pub(crate) mod node;
 mod patch;
 pub(crate) mod port;
+mod ready;
 mod resize;
 pub(crate) mod restore;
 pub(crate) mod retention;

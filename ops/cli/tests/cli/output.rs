@@ -605,3 +605,16 @@ fn status_without_a_ready_store_fails_and_shows_warnings() {
         (12, json!(false))
     );
 }
+
+#[test]
+fn shortfall_of_ready_instances_is_a_partial_failure() {
+    let info = json!({"checkpoint": hash('c'), "forks": 1, "rollback": true, "shortfall": "full"});
+    let server = Server::new([(
+        "/v1/sandboxes/web/checkpoints/cccc/ready",
+        Reply::done(info),
+    )]);
+    let run = server.run("checkpoint ready web cccc --forks 2 --rollback");
+    assert_eq!(run.code, 3, "{run:?}");
+    assert!(run.stdout.ends_with("1 for forks, 1 for a rollback\n"));
+    assert!(run.stderr.contains("are not ready: full"), "{run:?}");
+}

@@ -1,9 +1,10 @@
-//! Requests for forks and merges. The parent's host answers them.
+//! Requests for forks, ready instances and merges. The parent's host answers them.
 
 use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
+use axum::http::HeaderMap;
 use axum::response::Response;
 use tidepool_proto::api::*;
 use utoipa_axum::router::OpenApiRouter;
@@ -15,7 +16,7 @@ use super::strict::Strict;
 use crate::cluster::forks;
 use crate::error::Result;
 use crate::host::Host;
-use crate::operations::{fork, merge};
+use crate::operations::{fork, merge, ready};
 
 type WithHost = State<Arc<Host>>;
 
@@ -25,6 +26,7 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(fork_many))
         .routes(routes!(fork_sandbox_strictly))
         .routes(routes!(fork_many_strictly))
+        .routes(routes!(keep_ready))
 }
 
 /// The routes that wake a sleeping sandbox.
@@ -42,11 +44,17 @@ async fn fork_sandbox(
     State(host): WithHost,
     actor: Actor,
     Path(name): Path<String>,
+    headers: HeaderMap,
     Json(request): Json<ForkRequest>,
 ) -> Response {
     stream_work(|report| async move {
         if actor.is_peer {
-            return fork::fork_sandbox(&host, &name, request, report).await;
+            let company = if headers.contains_key(forks::BATCH) {
+                fork::Company::Batch
+            } else {
+                fork::Company::Single
+            };
+            return fork::fork_sandbox(&host, &name, request, company, report).await;
         }
         let parent = host.sandboxes.find_or_learn(&name).await?;
         let made = forks::fork_anywhere(&host, &parent, request, &report).await?;
@@ -87,9 +95,10 @@ async fn fork_sandbox_strictly(
     host: WithHost,
     actor: Actor,
     name: Path<String>,
+    headers: HeaderMap,
     Json(request): Json<Strict<ForkRequest>>,
 ) -> Result<Response> {
-    Ok(fork_sandbox(host, actor, name, Json(request.into_known()?)).await)
+    Ok(fork_sandbox(host, actor, name, headers, Json(request.into_known()?)).await)
 }
 
 /// Creates many forks, unless this host would ignore a field of the request.
@@ -105,6 +114,23 @@ async fn fork_many_strictly(
     Json(request): Json<Strict<ForkMany>>,
 ) -> Result<Response> {
     Ok(fork_many(host, actor, name, Json(request.into_known()?)).await)
+}
+
+/// Restores a checkpoint ahead, so that the next forks or the next rollback start at once.
+///
+/// The instances wait, frozen, on the sandbox's host, which removes them if it needs their memory.
+/// The request is safe to repeat. MicroVMs and sandboxes with host directories refuse it.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/checkpoints/{checkpoint}/ready", tag = "checkpoints",
+    request_body = KeepReady,
+    responses((status = 200, body = Event<ReadyInfo>, content_type = LINES)),
+)]
+async fn keep_ready(
+    State(host): WithHost,
+    Path((name, which)): Path<(String, String)>,
+    Json(request): Json<KeepReady>,
+) -> Response {
+    stream_work(|_| async move { ready::keep_ready(&host, &name, &which, request).await })
 }
 
 /// Merges the file changes of another sandbox into this one.

@@ -50,6 +50,18 @@ pub(crate) trait Backend: Send + Sync {
         report: &Reporter,
     ) -> Result<Box<dyn Staged>>;
 
+    /// Stages a checkpoint and does the slow part of its start. All processes are frozen then.
+    /// The caller destroys the instance and its directory, also after a failure.
+    async fn restore_ahead(
+        &self,
+        _manifest: &Manifest,
+        _launch: &Launch<'_>,
+    ) -> Result<Box<dyn RestoredAhead>> {
+        Err(HostError::invalid(
+            "this kind of sandbox cannot be restored ahead",
+        ))
+    }
+
     /// Takes over an instance of an earlier daemon, and leaves it frozen only if it is `paused`.
     async fn adopt(&self, launch: &Launch<'_>, paused: bool) -> Result<Adoption>;
 
@@ -144,6 +156,13 @@ pub(crate) trait Staged: Send + Sync {
     /// Starts one instance, whose directory is absent. Restored processes are frozen and have not
     /// run. Without them, a fresh init runs.
     async fn start(&self, launch: &Launch<'_>, report: &Reporter) -> Result<Started>;
+}
+
+/// An instance that [`Staged::start`] completes. That start has the same [`Launch`] as the restore,
+/// except for the directory and the identity of a fork.
+pub(crate) trait RestoredAhead: Staged {
+    /// Fails if the instance has come to harm while it waited. Blocks.
+    fn probe(&self) -> Result<()>;
 }
 
 /// The instance that a back end is to start or adopt.

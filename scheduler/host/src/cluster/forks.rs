@@ -4,9 +4,11 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use axum::http::HeaderName;
 use parking_lot::Mutex;
 use tidepool_host_client::calls;
 use tidepool_proto::api::{FailedFork, ForkMany, ForkRequest, Forks, MAX_FORKS, RestoreInfo};
+use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{CheckpointId, ErrorKind};
 
 use crate::cluster::search::{Search, ask_chosen};
@@ -15,12 +17,14 @@ use crate::host::Host;
 use crate::key::checked_key;
 use crate::operations::checkpoint::take_newest_checkpoint;
 use crate::operations::create::check_sandbox_name;
-use crate::operations::fork::fork_sandbox;
+use crate::operations::fork::{Company, fork_sandbox};
 use crate::progress::Reporter;
 use crate::sandbox::Sandbox;
 
 /// The forks of a request that one host makes at a time. Much of a fork is waiting.
 const FORKS_AT_ONCE: usize = 4;
+/// Tells another host that a fork is one of many in a request.
+pub(crate) const BATCH: HeaderName = HeaderName::from_static("tidepool-batch");
 
 /// Makes one fork on the host that fits it. The parent's host is preferred: it has the pages.
 pub(crate) async fn fork_anywhere(
@@ -36,7 +40,10 @@ pub(crate) async fn fork_anywhere(
     );
     loop {
         let made = match search.choose_next().await {
-            None => fork_sandbox(host, &id.to_string(), request.clone(), report.clone()).await,
+            None => {
+                let (request, report) = (request.clone(), report.clone());
+                fork_sandbox(host, &id.to_string(), request, Company::Single, report).await
+            }
             Some(target) => {
                 if request.checkpoint.is_none() {
                     parent.wait_for_deferred_checkpoint().await;
@@ -66,9 +73,9 @@ pub(crate) async fn fork_many(
     check_request(&request)?;
     let parent = host.sandboxes.find(which)?;
     parent.wait_for_deferred_checkpoint().await;
-    let checkpoint = match &request.checkpoint {
-        Some(which) => host.store.resolve_checkpoint(parent.id, which).await?.0,
-        None => take_newest_checkpoint(&host, &parent, &report).await?.0,
+    let (checkpoint, manifest) = match &request.checkpoint {
+        Some(which) => host.store.resolve_checkpoint(parent.id, which).await?,
+        None => take_newest_checkpoint(&host, &parent, &report).await?,
     };
     let others = list_other_hosts(&host, &parent.record.needs).await?;
     let others = others.into_iter().map(Some);
@@ -77,6 +84,7 @@ pub(crate) async fn fork_many(
         host,
         report,
         parent: parent.id.to_string(),
+        manifest,
         todo: Mutex::new(todo.collect()),
         made: Mutex::default(),
         failed: Mutex::default(),
@@ -149,6 +157,7 @@ struct ForkBatch {
     host: Arc<Host>,
     report: Reporter,
     parent: String,
+    manifest: Manifest,
     todo: Mutex<VecDeque<ForkRequest>>,
     made: Mutex<Vec<RestoreInfo>>,
     failed: Mutex<Vec<FailedFork>>,
@@ -161,6 +170,11 @@ impl ForkBatch {
     /// is left or the host fails.
     async fn make_forks(&self, addr: Option<SocketAddr>) {
         loop {
+            // The last forks stay here if instances wait for them.
+            let waiting = self.host.ready.count_requested(&self.manifest);
+            if addr.is_some() && self.todo.lock().len() <= waiting {
+                return;
+            }
             let Some(fork) = self.todo.lock().pop_front() else {
                 return;
             };
@@ -186,12 +200,12 @@ impl ForkBatch {
 
     async fn make_fork(&self, addr: Option<SocketAddr>, fork: &ForkRequest) -> Result<RestoreInfo> {
         let Some(addr) = addr else {
-            return fork_sandbox(&self.host, &self.parent, fork.clone(), self.report.clone()).await;
+            let (fork, report) = (fork.clone(), self.report.clone());
+            return fork_sandbox(&self.host, &self.parent, fork, Company::Batch, report).await;
         };
         let peers = &self.host.require_membership()?.peers;
-        peers
-            .ask(addr, calls::fork_sandbox(&self.parent, fork))
-            .await
+        let (call, silent) = (calls::fork_sandbox(&self.parent, fork), Reporter::silent());
+        peers.follow(addr, call, &[(BATCH, "1")], &silent).await
     }
 
     /// Takes the results. Forks that no host made count as failed.

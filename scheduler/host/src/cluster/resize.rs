@@ -106,7 +106,8 @@ async fn find_new_host(
         memory_bytes,
         ..Demand::default()
     };
-    if here.fits_memory(room.count_used().saturating_sub(own), room.total_bytes) {
+    let others = room.count_used().saturating_sub(own + room.count_ready());
+    if here.fits_memory(others, room.total_bytes) {
         return Ok(None);
     }
     let mut why = "it has host directories, or a command with input, and cannot move".to_owned();

@@ -119,6 +119,11 @@ impl<'a> Search<'a> {
             true => read_manifest(host, parent, wanted).await,
             false => None,
         };
+        let is_ready_here = |manifest: &_| {
+            host.ready.count_requested(manifest) > 0
+                && (host.room).fits(&describe_fork(host, parent, manifest, &request.name))
+        };
+        let manifest = manifest.filter(|manifest| !is_ready_here(manifest));
         let mut way = manifest.map_or(Way::Here, |manifest| {
             Way::Advised(Box::new(Demand {
                 preferred: host.encode_id(),

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`start`], [`staging`], [`layers`] | from an image or a checkpoint to a container |
 //! | [`spares`], [`spare_list`] | containers that are made ahead |
+//! | [`ahead`] | checkpoints that are restored ahead |
 //! | [`early_changes`], [`watched_disks`] | its disk |
 //! | [`instance`] | requests to a running container |
 //! | [`capturer`]: [`observe`], [`capture`], [`files`], [`frozen`], [`remember`] | its turns |
@@ -14,6 +15,7 @@
 //! | [`memory`] | process images and their pages |
 //! | [`host`], [`setup`], [`compat`], [`maintenance`], [`check`] | the parts that all share |
 
+mod ahead;
 mod builds;
 mod capture;
 mod capturer;
@@ -52,13 +54,14 @@ use tidepool_proto::{SandboxId, TreeId};
 use tidepool_runtime::{SandboxName, SandboxSpec};
 use tokio::sync::mpsc;
 
+use self::ahead::ContainerAhead;
 use self::builds::ContainerExecutor;
 use self::group::start::GroupStarter;
 use self::host::ContainerHost;
 use self::memory::old_inits::share_old_inits;
 use self::staging::StagedCheckpoint;
 use self::start::Starter;
-use crate::backend::{Adoption, Backend, EndCauses, Launch, Staged, Started};
+use crate::backend::{Adoption, Backend, EndCauses, Launch, RestoredAhead, Staged, Started};
 use crate::error::Result;
 use crate::progress::Reporter;
 use crate::store::checkpoint_notes::CheckpointNotes;
@@ -87,6 +90,15 @@ impl Backend for ContainerBackend {
         let host = self.0.clone();
         let parts = host.stage(id, manifest, None, report).await?;
         Ok(Box::new(StagedContainer { host, id, parts }))
+    }
+
+    async fn restore_ahead(
+        &self,
+        manifest: &Manifest,
+        launch: &Launch<'_>,
+    ) -> Result<Box<dyn RestoredAhead>> {
+        let restored = ContainerAhead::restore(&self.0, manifest, launch);
+        Ok(Box::new(restored.await?))
     }
 
     async fn adopt(&self, launch: &Launch<'_>, paused: bool) -> Result<Adoption> {
@@ -194,7 +206,8 @@ impl Staged for StagedContainer {
     }
 
     async fn fetch_all_files(&mut self) -> Result<()> {
-        self.parts.fetched += self.host.fetch_all_contents(&self.parts.files).await?;
+        let disk = self.parts.files.open_served()?;
+        self.parts.fetched += self.host.fetch_all_contents(disk).await?;
         Ok(())
     }
 

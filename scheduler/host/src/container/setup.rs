@@ -30,10 +30,9 @@ pub(crate) async fn start_runtime(
     let runtime =
         runtime.map_err(|e| HostError::from(e).context("preparing the container runtime"))?;
     runtime.finish_interrupted().await?;
-    runtime
-        .resources()
-        .shortcuts()
-        .prove(Shortcut::SpareContainers, || Ok(()));
+    for shortcut in [Shortcut::SpareContainers, Shortcut::ReadyInstances] {
+        runtime.resources().shortcuts().prove(shortcut, || Ok(()));
+    }
     let found = runtime.capabilities();
     check_runc(found, warnings);
     if let Err(why) = &found.criu {

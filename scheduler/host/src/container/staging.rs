@@ -50,7 +50,7 @@ pub(crate) struct StagedFiles {
 }
 
 impl StagedFiles {
-    fn open_served(&self) -> Result<Option<ServedDisk>> {
+    pub(crate) fn open_served(&self) -> Result<Option<ServedDisk>> {
         ServedDisk::open(self.dir.path()).context("opening a served disk")
     }
 
@@ -125,8 +125,8 @@ impl ContainerHost {
     }
 
     /// Fetches the contents that staged files lack. Returns how many bytes came from the store.
-    pub(crate) async fn fetch_all_contents(&self, files: &StagedFiles) -> Result<u64> {
-        let Some(disk) = files.open_served()? else {
+    pub(crate) async fn fetch_all_contents(&self, disk: Option<ServedDisk>) -> Result<u64> {
+        let Some(disk) = disk else {
             return Ok(0);
         };
         let mut source = self.store.fetcher();

@@ -24,7 +24,7 @@ use crate::container::layers::prepare_layers;
 use crate::container::memory::shared_images::StagedImages;
 use crate::container::observe::take_file_effects;
 use crate::container::observed::{ObservedContainer, Registration};
-use crate::container::staging::StagedCheckpoint;
+use crate::container::staging::{StagedCheckpoint, StagedFiles};
 use crate::error::{Context, HostError, Result};
 use crate::images::local::ImageInUse;
 use crate::progress::Reporter;
@@ -65,7 +65,17 @@ impl<'a> Starter<'a> {
         staged: &StagedCheckpoint,
         report: &Reporter,
     ) -> Result<Started> {
-        let (runtime, launch) = (&self.host.runtime, self.launch);
+        let running = self.begin_staged(staged, report).await?;
+        (self.finish_staged(running, &staged.files, staged.images.is_some())).await
+    }
+
+    /// Does the slow part of a start, which does not depend on the name of a fork.
+    pub(super) async fn begin_staged(
+        &self,
+        staged: &StagedCheckpoint,
+        report: &Reporter,
+    ) -> Result<ObservedContainer> {
+        let launch = self.launch;
         staged.files.move_to(launch.dir)?;
         let restored = Some(staged.files.index.clone());
         let large_files = watch_large_files(self.host, launch.dir.upper(), restored).await;
@@ -80,25 +90,35 @@ impl<'a> Starter<'a> {
             self.write_first_files().await?;
         }
         running.large_files = large_files;
+        Ok(running)
+    }
+
+    pub(super) async fn finish_staged(
+        &self,
+        mut running: ObservedContainer,
+        files: &StagedFiles,
+        has_processes: bool,
+    ) -> Result<Started> {
+        let (runtime, launch) = (&self.host.runtime, self.launch);
         let warnings = runtime.read_restore_warnings(&launch.name);
         let lost = warnings
             .lost_identities
-            .or_else(|| staged.files.lost_numbers.clone());
-        running.committed_index = Some(staged.files.index.clone());
-        running.index = Some(staged.files.index.clone());
-        let fork = launch.sandbox;
+            .or_else(|| files.lost_numbers.clone());
+        running.committed_index = Some(files.index.clone());
+        running.index = Some(files.index.clone());
+        let (fork, name, pid) = (launch.sandbox, &launch.name, running.init_pid as i32);
         if launch.is_new_fork
-            && let Err(e) = runtime.renew_identity(&launch.name, strip_team(fork)).await
+            && let Err(e) = runtime.renew_identity(name, pid, strip_team(fork)).await
         {
             tracing::warn!(%fork, error = %e, "a fork keeps its parent's identity");
         }
         self.reserve_inodes().await?;
         // The first reading names every file. The disk itself tells which have changed so far.
         take_file_effects(self.host, &running).await?;
-        let stamps = staged.files.stamps.clone();
+        let stamps = files.stamps.clone();
         running.early_changes = Some(EarlyChanges::search(&launch.dir.disk(), stamps));
         Ok(Started {
-            identity_lost: lost.filter(|_| staged.images.is_some()),
+            identity_lost: lost.filter(|_| has_processes),
             programs_at_risk: warnings.programs_at_risk,
             ..self.hand_over(running)?
         })

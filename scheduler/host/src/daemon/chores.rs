@@ -12,6 +12,7 @@ use crate::cluster::mover::keep_moving_sandboxes;
 use crate::host::Host;
 use crate::operations::deaths::retry_comebacks;
 use crate::operations::lifecycle::delete_unfinished;
+use crate::operations::ready::keep_discarding_ready;
 use crate::state::freed_memory::return_freed_memory;
 
 /// How often the free disk space is shared anew, if it is short or the disks are few.
@@ -25,6 +26,7 @@ pub(super) fn start_chores(host: &Arc<Host>) {
     tokio::spawn(keep_stopping_paused(host.clone()));
     tokio::spawn(keep_finding_idle(host.clone()));
     tokio::spawn(keep_relieving_memory(host.clone()));
+    tokio::spawn(keep_discarding_ready(host.clone()));
     tokio::spawn(keep_moving_sandboxes(host.clone()));
     tokio::spawn(keep_expiring(host.clone()));
     tokio::spawn(keep_sharing_disk_space(host.clone()));

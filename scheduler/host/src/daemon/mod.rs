@@ -68,12 +68,14 @@ impl Daemon {
 
     /// Waits for turns that are being committed and closes the store.
     pub async fn shutdown(&self, stop: Stop) {
+        self.host.ready.close();
         let is_leaving = match &self.kubernetes {
             Some(node) => node.is_leaving().await,
             None => false,
         };
         if stop == Stop::Machine || is_leaving {
             reboot::end_all_sandboxes(&self.host).await;
+            let _ = tokio::time::timeout(SHUTDOWN_WAIT, self.host.ready.close().wait()).await;
             self.host.disks.replaced.discard_all();
         } else {
             succession::announce_restart(&self.host).await;
@@ -83,6 +85,7 @@ impl Daemon {
             // A command that still runs does not end with the daemon.
             let _ = tokio::time::timeout_at(deadline, sandbox.boundary_done()).await;
         }
+        let _ = tokio::time::timeout_at(deadline, self.host.ready.close().wait()).await;
         end_commands(&self.host).await;
         self.host.events.flush().await;
         let node = self.node.lock().await.take();

@@ -18,6 +18,8 @@ use crate::operations::eviction::{evict_sandbox, hold_sandbox, may_evict, rescue
 const INTERVAL: Duration = Duration::from_millis(40);
 /// The same if none of them can leave.
 const STUCK_INTERVAL: Duration = Duration::from_millis(500);
+/// Evictions wait at most so long for the end of the ready instances.
+const REMOVAL_TIME: Duration = Duration::from_millis(100);
 /// A sandbox that grows by this much during a shortage is frozen.
 const GROWTH_BYTES: u64 = 4 << 20;
 /// Further sandboxes would stand still while they wait for their checkpoint.
@@ -31,6 +33,8 @@ pub(super) async fn keep_relieving_memory(host: Arc<Host>) {
     loop {
         host.room.wait_for_trouble().await;
         start_rescues(&host);
+        let removal = host.ready.discard_if("the host is out of memory", |_| true);
+        let _ = tokio::time::timeout(REMOVAL_TIME, removal.wait()).await;
         if host.room.measure() <= host.room.total_bytes {
             continue;
         }
@@ -116,7 +120,7 @@ impl Shortage<'_> {
             })
         };
         let residents: Vec<Resident> = sizes.iter().filter_map(describe).collect();
-        let staying = used.saturating_sub(leaving);
+        let staying = used.saturating_sub(leaving + host.room.count_ready());
         let chosen = choose_evictions(&residents, staying, host.room.total_bytes);
         for resident in chosen.iter().take(MAX_EVICTIONS - self.evictions.len()) {
             if let Some(sandbox) = host.sandboxes.get(resident.id) {

@@ -20,6 +20,7 @@ use crate::egress::Past;
 use crate::egress::trust::install_authority;
 use crate::error::{HostError, Result};
 use crate::host::e2b::{open_envd_port, wants_boot_id};
+use crate::host::ready::ReadyInstances;
 use crate::key::{SERVICE_JOB, is_file_job};
 use crate::progress::Reporter;
 use crate::sandbox::deaths::DeathWatch;
@@ -35,6 +36,7 @@ use crate::turn::interval::begin_checkpoints;
 
 pub(crate) struct Launcher {
     context: Arc<HostContext>,
+    ready: Arc<ReadyInstances>,
     /// Receives the sandboxes whose init has ended.
     deaths: UnboundedSender<SandboxId>,
     /// The machine shuts down, so nothing starts.
@@ -42,9 +44,14 @@ pub(crate) struct Launcher {
 }
 
 impl Launcher {
-    pub(super) fn new(context: Arc<HostContext>, deaths: UnboundedSender<SandboxId>) -> Self {
+    pub(super) fn new(
+        context: Arc<HostContext>,
+        ready: Arc<ReadyInstances>,
+        deaths: UnboundedSender<SandboxId>,
+    ) -> Self {
         Self {
             context,
+            ready,
             deaths,
             is_closed: AtomicBool::new(false),
         }
@@ -203,6 +210,7 @@ impl Launcher {
     pub(crate) async fn tear_down(&self, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
         state.running = None;
         sandbox.forget_log_segment();
+        self.ready.free_other_name(sandbox.id);
         let _instance = sandbox.lock_instance().await;
         let name = sandbox.instance_name()?;
         let mounts = sandbox.dir.hold_mounts();
@@ -223,11 +231,7 @@ impl Launcher {
     }
 
     fn build_fresh_record(&self, sandbox: &Sandbox, epoch: Epoch) -> LocalRecord {
-        // No restored process needs an older init, so use that of this build.
-        let spec = SandboxSpec {
-            init: Some(self.context.backends.resources.init_digest().to_owned()),
-            ..sandbox.resized_record().spec
-        };
+        let spec = self.context.build_fresh_spec(&sandbox.resized_record());
         self.build_local_record(sandbox, epoch, sandbox.record.init_nonce, spec)
     }
 
@@ -237,16 +241,11 @@ impl Launcher {
         epoch: Epoch,
         manifest: &Manifest,
     ) -> Result<LocalRecord> {
-        let spec = SandboxSpec {
-            // A fork may have another limit and other rules than the checkpoint that it began with.
-            filtered: sandbox.record.spec.filtered,
-            cpu_millis: sandbox.limits().cpu_millis,
-            ..self.context.store.open_spec(manifest)?
-        };
+        let spec = (self.context).build_restored_spec(&sandbox.resized_record(), manifest)?;
         Ok(self.build_local_record(sandbox, epoch, manifest.init_nonce, spec))
     }
 
-    /// Builds the record of a new copy. Limits that `spec` lacks get this host's defaults.
+    /// Builds the record of a new copy.
     fn build_local_record(
         &self,
         sandbox: &Sandbox,
@@ -263,7 +262,7 @@ impl Launcher {
             is_pause_saved: false,
             is_restore_hook_due: false,
             init_nonce,
-            spec: self.context.limits.complete(spec, 0),
+            spec,
             pristine: None,
             oom_kills: 0,
             boot_id: read_boot_id(),
@@ -278,7 +277,6 @@ impl Launcher {
         sandbox: &'a Sandbox,
         local: &'a LocalRecord,
     ) -> Result<Launch<'a>> {
-        let key = &self.context.store.key;
         Ok(Launch {
             id: sandbox.id,
             name: sandbox.instance_name()?,
@@ -286,7 +284,7 @@ impl Launcher {
             dir: &sandbox.dir,
             image: sandbox.record.image,
             spec: &local.spec,
-            init_key: key.derive("tidepool v1 init of a sandbox", &local.init_nonce),
+            init_key: self.context.derive_init_key(&local.init_nonce),
             wants_boot_id: wants_boot_id(&sandbox.record),
             is_new_fork: false,
             pristine: local.pristine.as_ref(),

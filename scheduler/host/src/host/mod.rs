@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`Registry`] | knows the sandboxes of the store, by name and id |
 //! | [`Launcher`] | starts and ends their copies on this machine |
+//! | [`ReadyInstances`] | restores checkpoints ahead of forks and rollbacks |
 //! | [`Claims`] | takes and gives up the right to run a sandbox |
 //! | [`Locator`] | finds the host that answers for a sandbox |
 
@@ -15,6 +16,7 @@ pub(crate) mod locator;
 pub(crate) mod overview;
 pub(crate) mod placement;
 pub(crate) mod predecessor;
+pub(crate) mod ready;
 pub(crate) mod registry;
 
 use std::ops::Deref;
@@ -29,6 +31,7 @@ use crate::context::HostContext;
 use crate::error::{HostError, Result};
 use crate::host::launcher::Launcher;
 use crate::host::locator::Locator;
+use crate::host::ready::ReadyInstances;
 use crate::host::registry::Registry;
 use crate::keyed_locks::KeyedLocks;
 use crate::membership::Membership;
@@ -40,6 +43,7 @@ pub struct Host {
     context: Arc<HostContext>,
     pub(crate) sandboxes: Registry,
     pub(crate) launcher: Launcher,
+    pub(crate) ready: Arc<ReadyInstances>,
     pub(crate) claims: Claims,
     /// Held, by team, during a change of its reservations.
     pub(crate) reserving: KeyedLocks,
@@ -68,9 +72,11 @@ impl Host {
         membership: Option<Arc<Membership>>,
         deaths: UnboundedSender<SandboxId>,
     ) -> Self {
+        let ready = Arc::new(ReadyInstances::new(context.clone(), membership.clone()));
         Self {
             sandboxes: Registry::new(context.clone()),
-            launcher: Launcher::new(context.clone(), deaths),
+            launcher: Launcher::new(context.clone(), ready.clone(), deaths),
+            ready,
             claims: Claims::new(context.store.client.clone(), membership.clone()),
             reserving: KeyedLocks::default(),
             editing_volumes: KeyedLocks::default(),

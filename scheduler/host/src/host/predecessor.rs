@@ -7,10 +7,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures::future::BoxFuture;
 use tidepool_fs::TreeIndex;
 use tidepool_proto::TreeId;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
+use crate::context::HostContext;
 use crate::disks::replaced_disk::LastFiles;
 use crate::disks::replaced_disks::Successor;
 use crate::disks::sandbox_dir::SandboxDir;
@@ -92,35 +94,43 @@ impl<'a> Predecessor<'a> {
         self.running.instance.note_moved_dir(from, to)
     }
 
-    /// Ends the instance, whose successor runs as `state` describes. Only logs a failure.
-    #[tracing::instrument(level = "debug", skip_all)]
-    pub(crate) async fn give_way(self, state: &TurnState) {
-        let Some(files) = self.files else {
-            return self.end().await;
-        };
-        let (host, name) = (self.host, self.running.instance.name().clone());
-        drop(self.running);
+    /// Stops serving the instance, whose successor runs as `state` describes. The result ends the
+    /// instance, and only logs a failure.
+    pub(crate) fn give_way(self, state: &TurnState) -> BoxFuture<'static, ()> {
         let successor = find_last_tree(state).zip(ServedDisk::open(&self.sandbox.dir.0).ok());
-        let successor = successor.map(|(tree, served)| Successor { tree, served });
-        let (replaced, destroy) = (&host.disks.replaced, host.backends.destroy(&name));
-        let ended = replaced.retire_instance(files, &self.dir, successor, destroy);
-        if let Err(e) = ended.await {
-            tracing::warn!(%name, error = %e, "cannot remove a sandbox that was replaced");
-        }
+        self.retire(successor.map(|(tree, served)| Successor { tree, served }))
     }
 
     /// Ends the instance and discards its disk. Only logs a failure.
-    async fn end(self) {
-        let (host, name) = (self.host, self.running.instance.name().clone());
-        drop(self.running);
-        let ended = async {
-            let mounts = self.dir.hold_mounts();
-            host.backends.destroy(&name).await?;
-            self.dir.discard_held(&host.disks.trash, mounts)
-        };
-        if let Err(e) = ended.await {
-            tracing::warn!(%name, error = %e, "cannot remove a sandbox that was replaced");
-        }
+    async fn end(mut self) {
+        self.files = None;
+        self.retire(None).await;
+    }
+
+    fn retire(self, successor: Option<Successor>) -> BoxFuture<'static, ()> {
+        let (host, name) = (
+            Arc::<HostContext>::clone(self.host),
+            self.running.instance.name().clone(),
+        );
+        let Self { dir, files, .. } = self;
+        Box::pin(async move {
+            let (disks, destroy) = (&host.disks, host.backends.destroy(&name));
+            let ended = match files {
+                Some(files) => {
+                    (disks
+                        .replaced
+                        .retire_instance(files, &dir, successor, destroy))
+                    .await
+                }
+                None => {
+                    let mounts = dir.hold_mounts();
+                    (destroy.await).and_then(|()| dir.discard_held(&disks.trash, mounts))
+                }
+            };
+            if let Err(e) = ended {
+                tracing::warn!(%name, error = %e, "cannot remove a sandbox that was replaced");
+            }
+        })
     }
 
     /// Lets the instance go on, under the epoch that the failed restore has taken.

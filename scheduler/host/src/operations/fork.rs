@@ -17,6 +17,7 @@ use crate::backend::Staged;
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::ready::order::{Order, Purpose, Source};
 use crate::operations::checkpoint::take_newest_checkpoint;
 use crate::operations::create::{
     admit_new, admit_to_team, check_sandbox_name, join_team, register_name, register_sandbox,
@@ -44,11 +45,20 @@ use crate::turn::record::build_host_record;
 /// The first turn of a fork.
 const FIRST_TURN: TurnNo = TurnNo(1);
 
+/// The way in which a fork was asked for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Company {
+    Single,
+    /// The forks of one request are no series: nothing says that more will follow.
+    Batch,
+}
+
 /// Makes a new sandbox from a checkpoint of another.
 pub(crate) async fn fork_sandbox(
     host: &Host,
     which: &str,
     request: ForkRequest,
+    company: Company,
     report: Reporter,
 ) -> Result<RestoreInfo> {
     let since = Instant::now();
@@ -63,26 +73,26 @@ pub(crate) async fn fork_sandbox(
         Some(which) => host.store.resolve_checkpoint(parent.id, which).await?,
         None => take_newest_checkpoint(host, &parent, &report).await?,
     };
-    // Another host may have resized the parent.
-    parent.load_record(&host.store).await?;
-    let RestorePlan { manifest, notes } =
-        plan_fork(host, &parent, manifest, &request, team.as_ref())?;
-    let mut record = build_record(host, &parent, &manifest, &request, origin.clone())?;
-    record.forked_from = Some(checkpoint);
-    // A stopped fork is to keep its checkpoint, whatever becomes of its parent.
-    if !request.stopped {
-        record.lifetime = inherit_lifetime(&parent);
-    }
-    join_team(&mut record, team.as_ref());
-    add_need(host, &mut record)?;
-    inherit_policy(host, &parent, &request, &mut record).await?;
-    let id = SandboxId(rand::random());
-    let mut _promise = None;
+    let (RestorePlan { manifest, notes }, mut record) =
+        prepare_fork(host, &parent, manifest, &request, team.as_ref()).await?;
+    (record.origin, record.forked_from) = (origin.clone(), Some(checkpoint));
+    let source = Source {
+        sandbox: parent.id,
+        checkpoint,
+        purpose: Purpose::Fork,
+    };
+    let order = Order::new(host, source, &record, &manifest).ok();
+    let order = order.filter(|_| !request.stopped && !request.verify);
+    let (mut _promise, mut ready) = (None, None);
     let registered = if request.stopped {
-        register_name(host, id, record, "forked here").await
+        register_name(host, SandboxId(rand::random()), record, "forked here").await
     } else {
         let demand = describe_fork(host, &parent, &manifest, &request.name);
         _promise = admit_new(host, &request.name, &demand).await?;
+        if let Some(order) = &order {
+            ready = host.ready.claim(order).await;
+        }
+        let id = (ready.as_ref()).map_or_else(|| SandboxId(rand::random()), |own| own.0.id());
         register_sandbox(host, id, record, "forked here").await
     };
     let fork = match registered {
@@ -97,6 +107,12 @@ pub(crate) async fn fork_sandbox(
             return Ok(info);
         }
     };
+    let ready_for_ms = ready.as_ref().map(|(claim, _)| claim.waited_ms);
+    // From now on, the end of the fork removes the instance.
+    let ready = ready.map(|(claim, instance)| {
+        claim.keep();
+        instance
+    });
     let mut state = fork.lock_turn_state().await;
     // The fork gets a copy of the parent's manifest under its own id, so that it can be restored
     // without the parent.
@@ -124,8 +140,10 @@ pub(crate) async fn fork_sandbox(
         }
         // The commit makes the fork exist, so it has to start even if this host ends right after.
         note_due_start(host, fork.id, state.epoch)?;
-        let (committed, staged) =
-            tokio::join!(committed, host.stage(fork.id, &manifest, None, &report));
+        let (committed, staged) = match ready {
+            Some(instance) => (committed.await, Ok(instance)),
+            None => tokio::join!(committed, host.stage(fork.id, &manifest, None, &report)),
+        };
         committed?;
         let mut staged = staged?;
         if request.verify {
@@ -145,6 +163,9 @@ pub(crate) async fn fork_sandbox(
             return Err(e.context(format!("forking {}", parent.record.name)));
         }
     };
+    if let Some(order) = order.filter(|_| company == Company::Single) {
+        host.ready.expect_more(&order, &parent);
+    }
     let info = host.sandboxes.describe(&fork);
     Ok(RestoreInfo {
         checkpoint: info.checkpoint.unwrap_or(checkpoint),
@@ -155,11 +176,51 @@ pub(crate) async fn fork_sandbox(
         processes_restored,
         processes_lost: notes.lacks_processes,
         fetched_bytes,
+        ready_for_ms,
         salvaged: None,
         writes_not_undone: list_writes_after(&fork, &notes.ledger),
         fetch_ms: 0,
         duration_ms: since.elapsed().as_millis() as u64,
     })
+}
+
+/// Describes the start of a fork whose request has no options.
+pub(crate) async fn order_plain_fork(
+    host: &Host,
+    parent: &Sandbox,
+    source: Source,
+    manifest: Manifest,
+) -> Result<Order> {
+    let request = ForkRequest {
+        name: parent.record.name.clone(),
+        annotation: parent.record.annotation.clone(),
+        ..ForkRequest::default()
+    };
+    let team = admit_to_team(host, &request.name).await?;
+    let (plan, record) = prepare_fork(host, parent, manifest, &request, team.as_ref()).await?;
+    Order::new(host, source, &record, &plan.manifest)
+}
+
+/// Plans the restore of a fork and builds its record. Nothing changes yet.
+async fn prepare_fork(
+    host: &Host,
+    parent: &Sandbox,
+    manifest: Manifest,
+    request: &ForkRequest,
+    team: Option<&TeamSettings>,
+) -> Result<(RestorePlan, SandboxRecord)> {
+    // Another host may have resized the parent.
+    parent.load_record(&host.store).await?;
+    let plan = plan_fork(host, parent, manifest, request, team)?;
+    let mut record = build_record(host, parent, &plan.manifest, request)?;
+    // A stopped fork is to keep its checkpoint, whatever becomes of its parent.
+    if !request.stopped {
+        record.lifetime = inherit_lifetime(parent);
+    }
+    join_team(&mut record, team);
+    add_need(host, &mut record)?;
+    inherit_policy(host, parent, request, &mut record).await?;
+    Ok((plan, record))
 }
 
 /// Describes the fork `name`, which begins with a checkpoint of its parent.
@@ -222,7 +283,6 @@ fn build_record(
     parent: &Sandbox,
     manifest: &Manifest,
     request: &ForkRequest,
-    origin: Option<Origin>,
 ) -> Result<SandboxRecord> {
     let spec = SandboxSpec {
         hostname: strip_team(&request.name).to_owned(),
@@ -251,7 +311,7 @@ fn build_record(
         durability: parent.record.durability,
         skip_untouched_servers: parent.record.skip_untouched_servers,
         annotation: request.annotation.clone(),
-        origin,
+        origin: None,
         init_nonce: manifest.init_nonce,
         created_ms: now_ms(),
         lineage: extend_lineage(parent, manifest.turn),

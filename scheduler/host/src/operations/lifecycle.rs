@@ -19,6 +19,8 @@ use crate::sandbox::{Sandbox, TurnState};
 
 /// The time in which the store has to note a stop.
 const MARK_TIME: Duration = Duration::from_secs(5);
+/// The end of a sandbox waits at most so long for the removal of its ready instances.
+const REMOVAL_TIME: Duration = Duration::from_secs(10);
 
 /// Checkpoints a sandbox and ends it. No host starts it again until it is restored.
 pub(crate) async fn stop_sandbox(host: &Host, which: &str, files_only: bool) -> Result<()> {
@@ -80,6 +82,7 @@ async fn end_until_restored(host: &Host, sandbox: &Sandbox, state: &mut TurnStat
     sandbox.note(LifeEvent::BeginStop(state.epoch));
     let was_paused = state.running.as_ref().is_some_and(|r| r.local.paused);
     host.launcher.tear_down(sandbox, state).await?;
+    remove_ready_instances(host, sandbox).await;
     QuotaShare::of(host, sandbox).release().await;
     host.claims.stop_assignment(sandbox.id).await?;
     if was_paused {
@@ -138,6 +141,12 @@ async fn remove_writer(host: &Host, sandbox: &Sandbox) -> Result<()> {
     delete_sandbox(host, sandbox, &mut state).await
 }
 
+async fn remove_ready_instances(host: &Host, sandbox: &Sandbox) {
+    let why = "the sandbox was stopped or removed";
+    let removal = host.ready.discard_if(why, |own| own.sandbox == sandbox.id);
+    let _ = tokio::time::timeout(REMOVAL_TIME, removal.wait()).await;
+}
+
 /// Cancels a restore that is due after lack of memory, or after a reboot.
 fn dismiss(host: &Host, sandbox: &Sandbox) {
     host.comebacks.remove(sandbox.id);
@@ -177,6 +186,7 @@ pub(crate) async fn delete_sandbox(
 ) -> Result<()> {
     sandbox.note(LifeEvent::BeginStop(state.epoch));
     host.launcher.tear_down(sandbox, state).await?;
+    remove_ready_instances(host, sandbox).await;
     QuotaShare::of(host, sandbox).release().await;
     save_volumes(host, sandbox).await?;
     let client = &host.store.client;

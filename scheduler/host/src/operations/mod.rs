@@ -29,6 +29,7 @@ pub(crate) mod merge;
 pub(crate) mod patch;
 pub(crate) mod pause;
 pub(crate) mod quotas;
+pub(crate) mod ready;
 pub(crate) mod reboot;
 pub(crate) mod recovery;
 pub(crate) mod relatives;

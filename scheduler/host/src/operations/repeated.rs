@@ -108,6 +108,7 @@ pub(crate) fn describe_repeated(sandbox: SandboxInfo, since: Instant) -> Result<
         contents_verified: Some(false),
         processes_restored: 0,
         processes_lost: None,
+        ready_for_ms: None,
         fetched_bytes: 0,
         salvaged: None,
         writes_not_undone: Vec::new(),

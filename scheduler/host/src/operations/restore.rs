@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::OptionFuture;
 use tidepool_fs::TreeIndex;
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
@@ -19,6 +20,8 @@ use crate::backend::Staged;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::host::predecessor::Predecessor;
+use crate::host::ready::entry::Claim;
+use crate::host::ready::order::{Order, Purpose, Source};
 use crate::key::check_key;
 use crate::metrics::METRICS;
 use crate::operations::checkpoint::{find_newest_checkpoint, take_checkpoint};
@@ -263,10 +266,15 @@ impl<'a> Restore<'a> {
         let target = self.find_target(request).await?;
         // Staging replaces it.
         let old_index = host.disks.computed.recent.find_own(sandbox.id);
-        let staged = self
-            .stage(&target, None)
-            .await
-            .context(format!("restoring {}", sandbox.record.name))?;
+        let restoring = format!("restoring {}", sandbox.record.name);
+        let order = self.build_order(&target);
+        let staged = match &order {
+            Some(order) if host.ready.wait_for(order).await => None,
+            _ => {
+                host.ready.free_other_name(sandbox.id);
+                Some(self.stage(&target, None).await.context(&restoring)?)
+            }
+        };
         let mut state = sandbox.lock_turn_state().await;
         // The same request may have come twice.
         if let Some(done) = self.find_earlier_result(request).await? {
@@ -276,8 +284,37 @@ impl<'a> Restore<'a> {
             // The restored sandbox has died since.
             return self.revive(&mut state, &ask_for_newest(request)).await;
         }
-        self.replace_instance(&mut state, target, staged, old_index)
-            .await
+        let ready = match order.as_ref().filter(|_| staged.is_none()) {
+            Some(order) => host.ready.claim(order).await,
+            None => None,
+        };
+        let (claim, instance) = ready.unzip();
+        let staged = match staged.or(instance) {
+            Some(staged) => staged,
+            None => self.stage(&target, None).await.context(&restoring)?,
+        };
+        let replaced = self.replace_instance(&mut state, target, (staged, claim), old_index);
+        let replaced = replaced.await;
+        if replaced.is_err() {
+            // The removal of a claimed instance must not hit a later instance of the same name.
+            host.ready.free_other_name(sandbox.id).wait().await;
+        } else if let Some(order) = &order {
+            host.ready.expect_more(order, sandbox);
+        }
+        replaced
+    }
+
+    /// Describes a rollback that a ready instance could serve.
+    fn build_order(&self, target: &Target) -> Option<Order> {
+        let source = Source {
+            sandbox: self.sandbox.id,
+            checkpoint: target.checkpoint,
+            purpose: Purpose::Rollback,
+        };
+        let record = self.sandbox.resized_record();
+        let order = Order::new(self.host, source, &record, &target.plan.manifest).ok();
+        let is_plain = !target.is_newest && !target.verify;
+        order.filter(|_| is_plain && read_limits(&record.spec) == target.limits)
     }
 
     /// Replaces an instance that has just been saved, and is still frozen, by its checkpoint.
@@ -285,7 +322,7 @@ impl<'a> Restore<'a> {
         let target = self.find_target(&RestoreRequest::default()).await?;
         let old_index = self.host.disks.computed.recent.find_own(self.sandbox.id);
         let staged = self.stage(&target, None).await?;
-        self.replace_instance(state, target, staged, old_index)
+        self.replace_instance(state, target, (staged, None), old_index)
             .await
     }
 
@@ -294,15 +331,20 @@ impl<'a> Restore<'a> {
         &self,
         state: &mut TurnState,
         target: Target,
-        staged: Box<dyn Staged>,
+        (staged, claim): (Box<dyn Staged>, Option<Claim>),
         old_index: Option<Arc<TreeIndex>>,
     ) -> Result<RestoreInfo> {
         let (host, sandbox) = (self.host, self.sandbox);
+        host.ready.free_other_name(sandbox.id).wait().await;
         // If another host has taken the sandbox over meanwhile, the claim fails.
         self.claim_sandbox().await?;
         sandbox.save_log(host, state).await;
         let (rolls_back, epoch) = (!target.is_newest, state.epoch);
+        let had_second_name = sandbox.has_second_name();
         let old = Predecessor::set_aside(host, sandbox, state, old_index).await?;
+        if claim.is_some() {
+            sandbox.use_second_name(!had_second_name);
+        }
         if rolls_back {
             sandbox.note(LifeEvent::BeginRollback(epoch));
         }
@@ -319,11 +361,19 @@ impl<'a> Restore<'a> {
                 };
                 Err(e.context(format!("restoring {name} failed, and {outcome}")))
             }
-            (switched, old) => {
-                if let Some(old) = old {
-                    old.give_way(state).await;
+            (Err(e), None) => Err(e.context(format!("restoring {name}"))),
+            (Ok(mut info), old) => {
+                info.ready_for_ms = claim.as_ref().map(|claim| claim.waited_ms);
+                // A disk that lacks contents may need the old disk before the next command.
+                let is_whole = info.contents_verified == Some(true);
+                match (claim, old.map(|old| old.give_way(state))) {
+                    (Some(claim), Some(ending)) if is_whole => claim.keep_and_then(ending),
+                    (claim, ending) => {
+                        claim.into_iter().for_each(Claim::keep);
+                        OptionFuture::from(ending).await;
+                    }
                 }
-                switched.context(format!("restoring {name}"))
+                Ok(info)
             }
         }
     }
@@ -476,6 +526,7 @@ impl<'a> Restore<'a> {
             processes_restored: processes.map_or(0, |p| p.count),
             processes_lost: target.plan.notes.lacks_processes,
             fetched_bytes,
+            ready_for_ms: None,
             salvaged: None,
             writes_not_undone: list_writes_after(sandbox, &target.plan.notes.ledger),
             fetch_ms: target.fetch_time.as_millis() as u64,

@@ -3,6 +3,7 @@
 
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{ErrorKind, needs};
+use tidepool_runtime::{Key, SandboxSpec};
 
 use crate::backend::offer_files_only;
 use crate::context::HostContext;
@@ -73,6 +74,38 @@ impl HostContext {
             refuse_misfits(&backend.list_misfits(&processes.compat, &notes))?;
         }
         Ok(RestorePlan { manifest, notes })
+    }
+
+    /// Builds the specification of an instance with a fresh init. Limits that the record lacks get
+    /// this host's defaults.
+    pub(crate) fn build_fresh_spec(&self, record: &SandboxRecord) -> SandboxSpec {
+        // No restored process needs an older init, so use that of this build.
+        let spec = SandboxSpec {
+            init: Some(self.backends.resources.init_digest().to_owned()),
+            ..record.spec.clone()
+        };
+        self.limits.complete(spec, 0)
+    }
+
+    /// Builds the specification of an instance with the processes of a checkpoint.
+    pub(crate) fn build_restored_spec(
+        &self,
+        record: &SandboxRecord,
+        manifest: &Manifest,
+    ) -> Result<SandboxSpec> {
+        let spec = SandboxSpec {
+            // A fork may have another limit and other rules than the checkpoint that it began with.
+            filtered: record.spec.filtered,
+            cpu_millis: record.spec.cpu_millis,
+            ..self.store.open_spec(manifest)?
+        };
+        Ok(self.limits.complete(spec, 0))
+    }
+
+    pub(crate) fn derive_init_key(&self, nonce: &[u8; 32]) -> Key {
+        self.store
+            .key
+            .derive("tidepool v1 init of a sandbox", nonce)
     }
 }
 

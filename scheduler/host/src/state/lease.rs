@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -40,11 +40,12 @@ struct Freezes {
     /// The [`FreezerLock`] of each sandbox, by its id.
     locks: BTreeMap<OsString, Weak<()>>,
     /// The [`PauseMark`] of each paused instance, by its name in the runtime.
-    pauses: BTreeMap<String, Weak<()>>,
+    pauses: BTreeMap<String, Weak<AtomicBool>>,
 }
 
-/// Keeps a new lease from thawing an instance that both the guard and a user have frozen.
-pub(crate) type PauseMark = Arc<()>;
+/// Keeps a new lease from thawing an instance that both the guard and a user have frozen. The flag
+/// is set once the mark has prevented a thaw.
+pub(crate) type PauseMark = Arc<AtomicBool>;
 
 /// The right to freeze and thaw one sandbox.
 #[derive(Debug)]
@@ -81,6 +82,11 @@ impl HostLease {
         mark
     }
 
+    /// Returns whether the guard may have frozen an instance since that instance got its mark.
+    pub(crate) fn may_have_frozen(&self, mark: &PauseMark) -> bool {
+        !self.is_valid() || !self.lock_freezes().held.is_empty() || mark.load(Relaxed)
+    }
+
     /// While the lease is valid, calls `thaw` for each cgroup that the guard froze. Leaves out
     /// sandboxes with a [`FreezerLock`]. Returns whether none is left.
     pub(crate) fn release_held(&self, thaw: impl Fn(&str)) -> bool {
@@ -100,8 +106,10 @@ impl HostLease {
                 .map_or(name, |(instance, _host)| instance);
             // The members of a group add a dot and their number to its name.
             let instance = instance.split('.').next().unwrap_or(instance);
-            if !stays && !pauses.contains_key(instance) {
-                thaw(cgroup);
+            match pauses.get(instance).and_then(Weak::upgrade) {
+                _ if stays => {}
+                Some(mark) => mark.store(true, Relaxed),
+                None => thaw(cgroup),
             }
             stays
         });
@@ -157,9 +165,11 @@ mod tests {
         drop(lock);
         assert!(lease.release_held(expect("host-1/a-1")));
 
-        let _mark = lease.mark_paused("a");
+        let mark = lease.mark_paused("a");
+        assert!(!lease.may_have_frozen(&mark));
         lease.memory.note_frozen("host-1/a-1").unwrap();
         lease.memory.note_frozen("host-1/a.0-1").unwrap();
         assert!(lease.release_held(expect("none")));
+        assert!(lease.may_have_frozen(&mark));
     }
 }

@@ -35,6 +35,8 @@ pub(crate) struct Room {
     memory: TotalMemory,
     /// The last reading of `memory`.
     measured: AtomicU64,
+    /// The part of that memory which ready instances hold, and give up for any sandbox.
+    ready: AtomicU64,
     is_busy: AtomicBool,
     debts: Mutex<Debts>,
     harmed: Mutex<Harmed>,
@@ -77,6 +79,18 @@ pub(crate) struct Promise {
     serial: u64,
 }
 
+/// The memory of one ready instance. Drop it when the instance is claimed or has ended.
+pub(crate) struct ReadyMemory {
+    room: Arc<Room>,
+    bytes: u64,
+}
+
+impl Drop for ReadyMemory {
+    fn drop(&mut self) {
+        self.room.ready.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
 impl Room {
     /// Begins to watch the sandboxes below a cgroup, on a thread that no busy task can hold up.
     pub(crate) fn start(cgroup_parent: &str, total_bytes: u64) -> Result<Arc<Self>> {
@@ -85,6 +99,7 @@ impl Room {
             total_bytes,
             measured: memory.read_used().into(),
             memory,
+            ready: AtomicU64::new(0),
             is_busy: AtomicBool::new(false),
             debts: Mutex::default(),
             harmed: Mutex::default(),
@@ -170,9 +185,35 @@ impl Room {
         self.measured.load(Relaxed) + self.debts.lock().count_owed()
     }
 
+    /// Measures a frozen instance, whose memory is to keep no sandbox away.
+    pub(crate) fn count_as_ready(self: &Arc<Self>, instance: &str) -> ReadyMemory {
+        // The name of a cgroup adds the number of a group's member, and a hash of the host.
+        let is_own = |cgroup: &str| {
+            (cgroup.rsplit_once('-')?.0.split('.').next()? == instance).then_some(())
+        };
+        let bytes = self.memory.list_used(is_own).iter().map(|own| own.1).sum();
+        self.ready.fetch_add(bytes, Relaxed);
+        let room = self.clone();
+        ReadyMemory { room, bytes }
+    }
+
+    pub(crate) fn count_ready(&self) -> u64 {
+        self.ready.load(Relaxed)
+    }
+
+    /// Returns the last reading without the ready instances.
+    fn count_needed(&self) -> u64 {
+        self.last_used().saturating_sub(self.count_ready())
+    }
+
+    /// Returns whether an admitted sandbox has yet to start.
+    pub(crate) fn has_starts(&self) -> bool {
+        (self.debts.lock().by_serial.values()).any(|debt| debt.started.is_none())
+    }
+
     /// Returns whether a sandbox fits beside the others. An empty host takes one of any size.
     pub(crate) fn fits(&self, demand: &Demand) -> bool {
-        self.fits_beside(demand, self.count_used())
+        self.fits_beside(demand, self.count_used().saturating_sub(self.count_ready()))
     }
 
     fn fits_beside(&self, demand: &Demand, used_bytes: u64) -> bool {
@@ -200,7 +241,7 @@ impl Room {
         }
         self.note_ticket(demand.ticket);
         let mut debts = self.debts.lock();
-        let used = self.measured.load(Relaxed) + debts.count_owed();
+        let used = self.count_needed() + debts.count_owed();
         if !self.fits_beside(demand, used) {
             return Err(self.describe_refusal(demand));
         }
@@ -267,7 +308,7 @@ impl Room {
         let new = starting().filter(|debt| debt.restored.is_none());
         let unassigned = new.filter(|debt| !debt.created.is_some_and(&is_assigned));
         HostLoad {
-            used_bytes: self.measured.load(Relaxed) + debts.count_owed(),
+            used_bytes: self.count_needed() + debts.count_owed(),
             sandboxes: unassigned.count() as u32,
             starts: starting().filter(|debt| debt.restored.is_some()).count() as u32,
             is_busy: self.is_busy.load(Relaxed),

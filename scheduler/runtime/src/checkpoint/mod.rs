@@ -20,7 +20,7 @@ pub(crate) use images::size::estimate_images;
 pub(crate) use memory::kernel::{AddressSpace, TRACKER_FLAGS, Tracker};
 pub use memory::lazy::{LazyPlan, LazyRestore, PageServerState, StoredImages};
 pub(crate) use memory::lazy::{
-    read_state as read_page_server_state, try_kernel as try_lazy_memory,
+    fill_after, read_state as read_page_server_state, try_kernel as try_lazy_memory,
 };
 pub(crate) use memory::{CALL_NOTE, TrackedMemory, try_write_tracking};
 pub use memory::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};

@@ -194,14 +194,22 @@ impl Containers {
     }
 
     /// Gives a fork a host name and a machine id of its own.
-    pub async fn renew_identity(&self, name: &SandboxName, hostname: &str) -> Result<()> {
+    pub async fn renew_identity(
+        &self,
+        name: &SandboxName,
+        init_pid: i32,
+        hostname: &str,
+    ) -> Result<()> {
         let record = self.resources.records.get(name)?;
-        let container = self.find_container(&record).await?;
-        let container = container.ok_or_else(|| SandboxError::NotFound(name.to_string()))?;
+        // Another process may have that pid by now, but not in this cgroup.
+        let pids = self.resources.cgroups.list_processes(&record.cgroup)?;
+        if !pids.contains(&init_pid) {
+            return Err(SandboxError::NotRunning(name.to_string()));
+        }
         let hostname = hostname.to_owned();
         blocking(move || {
             run_as_root_inside(record.ids, || {
-                identity::renew(&record.layers.merged, container.init_pid, &hostname)
+                identity::renew(&record.layers.merged, init_pid, &hostname)
             })
         })
         .await

@@ -8,7 +8,9 @@ use crate::container::oci_config::{DEFAULT_PIDS, UserNamespace};
 use crate::error::{Context, Result, SandboxError, blocking};
 use crate::resources::record::Record;
 use crate::root::identity;
+use crate::signs_of_life::is_killed;
 use std::path::Path;
+use std::time::Duration;
 
 /// Both versions of cgroups take this for no limit.
 const ALL_MEMORY: u64 = i64::MAX as u64;
@@ -108,6 +110,29 @@ impl Containers {
     /// Returns whether a sandbox depends on a page server. One that is absent does not.
     pub fn read_page_server_state(&self, name: &SandboxName) -> Result<PageServerState> {
         checkpoint::read_page_server_state(&self.resources.records.dir(name))
+    }
+
+    /// Gives a frozen container's page server a new [`LazyRestore::fill_after`], counted from now.
+    pub async fn fill_memory_after(&self, name: &SandboxName, time: Duration) -> Result<()> {
+        if self.read_page_server_state(name)? == PageServerState::Unneeded {
+            return Ok(());
+        }
+        let target = self.criu_target(self.resources.records.get(name)?, Path::new(""));
+        blocking(move || checkpoint::fill_after(&target, time)).await
+    }
+
+    /// Lists the sorted host pids of a container's living processes. Fails unless they are frozen.
+    pub fn list_frozen_processes(&self, name: &SandboxName) -> Result<Vec<i32>> {
+        let cgroup = self.resources.records.get(name)?.cgroup;
+        let mut pids = self.resources.cgroups.list_processes(&cgroup)?;
+        pids.retain(|pid| !is_killed(pid.unsigned_abs()));
+        if pids.is_empty() || !self.resources.cgroups.is_frozen(&cgroup)? {
+            return Err(SandboxError::Invalid(format!(
+                "{name} has no frozen processes"
+            )));
+        }
+        pids.sort_unstable();
+        Ok(pids)
     }
 
     /// Restricts the cgroups for a restore, as the OCI runtime does for a new container.

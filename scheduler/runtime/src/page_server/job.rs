@@ -90,6 +90,9 @@ pub(crate) enum Request {
     List,
     /// Lets go of the processes that had all their pages at the last listing.
     ReleaseComplete,
+    /// Replaces [`Job::fill_after`], counted from now. Only the daemon that has started the server
+    /// sends this request.
+    FillAfter(Duration),
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

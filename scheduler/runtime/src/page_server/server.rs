@@ -241,6 +241,10 @@ impl Server {
                 _ if self.spaces[index].is_gone => false,
                 Request::List => self.list_space(index, &mut listing)?,
                 Request::ReleaseComplete => !self.spaces[index].is_listed_complete,
+                Request::FillAfter(time) => {
+                    self.fill_at = Some(Instant::now() + time);
+                    true
+                }
             };
             if stays {
                 index += 1;

@@ -165,6 +165,7 @@ const RULES: &[Rule] = &[
     rule("POST", "/v1/sandboxes/{sandbox}/checkpoints", Write).raw(),
     rule("GET", "/v1/sandboxes/{sandbox}/checkpoints/{checkpoint}", Read),
     rule("DELETE", "/v1/sandboxes/{sandbox}/checkpoints/{checkpoint}", Write),
+    rule("POST", "/v1/sandboxes/{sandbox}/checkpoints/{checkpoint}/ready", Write),
     rule("POST", "/v1/sandboxes/{sandbox}/restore", Write),
     rule("POST", "/v1/sandboxes/{sandbox}/rollback", Write),
     rule("POST", "/v1/strict/sandboxes/{sandbox}/restore", Write),

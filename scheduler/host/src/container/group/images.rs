@@ -44,14 +44,14 @@ pub(super) struct MemberImage {
 }
 
 #[derive(Clone)]
-pub(super) struct GroupImages {
+pub(crate) struct GroupImages {
     pub(super) whole: ProcessImage,
     pub(super) members: Vec<MemberImage>,
 }
 
 /// The fetched process images of a group.
 pub(crate) struct StagedGroup {
-    pub(super) images: GroupImages,
+    pub(crate) images: GroupImages,
     pub(super) members: Vec<Arc<StagedImages>>,
     pub(super) shared: StagingDir,
     pub(super) dumped_on: Compat,

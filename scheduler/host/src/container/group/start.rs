@@ -22,7 +22,7 @@ use crate::container::host::ContainerHost;
 use crate::container::large_files::watch_large_files;
 use crate::container::observe::take_file_effects;
 use crate::container::observed::ObservedContainer;
-use crate::container::staging::StagedCheckpoint;
+use crate::container::staging::{StagedCheckpoint, StagedFiles};
 use crate::container::start::Starter;
 use crate::error::{Context, Result};
 use crate::progress::Reporter;
@@ -67,6 +67,17 @@ impl<'a> GroupStarter<'a> {
         staged: &StagedCheckpoint,
         report: &Reporter,
     ) -> Result<Started> {
+        let running = self.begin_staged(staged, report).await?;
+        let committed = staged.group.as_ref().map(|group| group.images.clone());
+        self.finish_staged(running, &staged.files, committed).await
+    }
+
+    /// Does the slow part of a start, and returns the members.
+    pub(crate) async fn begin_staged(
+        &self,
+        staged: &StagedCheckpoint,
+        report: &Reporter,
+    ) -> Result<Vec<ObservedContainer>> {
         let (host, launch) = (self.host, self.launch);
         staged.files.move_to(launch.dir)?;
         let index = Some(staged.files.index.clone());
@@ -84,10 +95,25 @@ impl<'a> GroupStarter<'a> {
             }
             None => self.start_inits(&starters, report).await?,
         };
+        let first = &mut running[0];
+        (first.large_files, first.committed_index) = (large_files, index.clone());
+        first.index = index;
+        Ok(running)
+    }
+
+    pub(crate) async fn finish_staged(
+        &self,
+        mut running: Vec<ObservedContainer>,
+        files: &StagedFiles,
+        committed: Option<GroupImages>,
+    ) -> Result<Started> {
+        let (host, launch, members) = (self.host, self.launch, self.plan_members(false)?);
+        let launches = self.describe_launches(&members);
+        let starters = self.list_starters(&launches);
         if launch.is_new_fork {
             let mut renewals = Vec::new();
-            for member in &members {
-                renewals.push(self.renew_identity(member));
+            for (member, own) in members.iter().zip(&running) {
+                renewals.push(self.renew_identity(member, own.init_pid as i32));
             }
             join_all(renewals).await;
         }
@@ -96,15 +122,12 @@ impl<'a> GroupStarter<'a> {
         for member in &running {
             take_file_effects(host, member).await?;
         }
-        let (first, stamps) = (&mut running[0], staged.files.stamps.clone());
+        let (first, stamps) = (&mut running[0], files.stamps.clone());
         first.early_changes = Some(EarlyChanges::search(&launch.dir.disk(), stamps));
-        (first.large_files, first.committed_index) = (large_files, index.clone());
-        first.index = index;
-        let warnings = names.iter().map(|n| host.runtime.read_restore_warnings(n));
+        let warnings = (members.iter()).map(|m| host.runtime.read_restore_warnings(&m.name));
         let (lost, at_risk): (Vec<_>, Vec<_>) =
             (warnings.map(|own| (own.lost_identities, own.programs_at_risk))).unzip();
-        let lost = (self.join_warnings(lost)).or_else(|| staged.files.lost_numbers.clone());
-        let committed = staged.group.as_ref().map(|group| group.images.clone());
+        let lost = (self.join_warnings(lost)).or_else(|| files.lost_numbers.clone());
         Ok(Started {
             identity_lost: lost.filter(|_| committed.is_some()),
             programs_at_risk: self.join_warnings(at_risk),
@@ -214,8 +237,9 @@ impl<'a> GroupStarter<'a> {
     }
 
     /// A service keeps its host name, by which the others know it.
-    async fn renew_identity(&self, member: &PlannedMember) {
-        let renewed = (self.host.runtime).renew_identity(&member.name, &member.spec.hostname);
+    async fn renew_identity(&self, member: &PlannedMember, init_pid: i32) {
+        let renewed =
+            (self.host.runtime).renew_identity(&member.name, init_pid, &member.spec.hostname);
         if let Err(e) = renewed.await {
             let fork = self.launch.sandbox;
             tracing::warn!(%fork, error = %e, "a service of a fork keeps its parent's identity");

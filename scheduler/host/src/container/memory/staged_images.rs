@@ -33,7 +33,7 @@ const IMAGE_ROUNDING: u64 = 128 << 10;
 const MAX_LAZY_MARGIN: u64 = 256 << 20;
 /// The time after which a restored sandbox gets its remaining pages. A fork never does: it shares
 /// them with its siblings.
-const FILL_AFTER: Duration = Duration::from_secs(60);
+pub(crate) const FILL_AFTER: Duration = Duration::from_secs(60);
 
 /// The dump, as far as it was read for a plan.
 type Dump = DumpTree<CachingSource>;

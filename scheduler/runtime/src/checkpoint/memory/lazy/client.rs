@@ -109,6 +109,11 @@ impl ServedMemory {
     }
 }
 
+/// Lets the processes of a frozen sandbox get their remaining pages after `time`.
+pub(crate) fn fill_after(target: &CriuTarget, time: Duration) -> Result<()> {
+    ask_server(target, Request::FillAfter(time)).map(drop)
+}
+
 /// Sends a request to the server of a frozen sandbox. Without a server, the listing is empty.
 fn ask_server(target: &CriuTarget, request: Request) -> Result<Listing> {
     let (bundle, time) = (&target.bundle, target.record.criu_timeout);

@@ -9,8 +9,8 @@ mod plan;
 mod trial;
 
 pub use client::PageServerState;
-pub(crate) use client::read_state;
 pub(crate) use client::{ServedMemory, wait_for_held_processes};
+pub(crate) use client::{fill_after, read_state};
 pub(crate) use handover::Handovers;
 pub use handover::LazyRestore;
 pub use plan::{LazyPlan, StoredImages};

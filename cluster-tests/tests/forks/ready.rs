@@ -1,0 +1,174 @@
+//! Instances that are restored ahead of a fork or a rollback.
+
+use serde_json::Value;
+use tidepool_cluster_tests::counter::{ask_counter, start_counter};
+use tidepool_cluster_tests::host::is_init;
+use tidepool_cluster_tests::output::{EXIT_INVALID, id_of, stdout_of};
+use tidepool_cluster_tests::{Fleet, TestHost, wait_until};
+
+use crate::failover::leases::is_frozen;
+use crate::failover::send_signal;
+
+const DESCRIBE: &str = "cat /proc/sys/kernel/hostname /etc/hostname /etc/hosts; env | sort
+    ls -A / /etc/tidepool; cut -d' ' -f2,3 /proc/mounts";
+
+fn run(host: &TestHost, line: &str) -> Value {
+    host.cli(line.split(' ')).json()
+}
+
+/// Forks or rolls back, and returns whether that took a ready instance.
+fn takes_ready(host: &TestHost, line: &str) -> bool {
+    run(host, line)["ready_for_ms"].is_u64()
+}
+
+fn count_instances(host: &TestHost) -> usize {
+    let bundles = std::fs::read_dir(host.state().join("run/sandboxes"));
+    bundles.unwrap().count()
+}
+
+/// Creates `a`, whose turn 1 has no processes, and whose turn 3 has a counter at 1.
+fn create_parent(host: &TestHost) -> String {
+    let id = id_of(&host.create("a"));
+    start_counter(host, "a");
+    id
+}
+
+#[test]
+fn third_fork_of_a_series_is_ready_and_like_the_first() {
+    let host = TestHost::new();
+    let parent = create_parent(&host);
+    for (turn, count) in [(1, None), (3, Some(2))] {
+        let fork = |is_ready| {
+            assert_eq!(
+                takes_ready(&host, &format!("fork a f --checkpoint @{turn}")),
+                is_ready
+            );
+            assert_eq!(ask_counter(&host, "f"), count);
+            let seen = stdout_of(&host.exec("f", DESCRIBE));
+            if is_ready {
+                run(&host, "restore --force f");
+                assert_eq!(ask_counter(&host, "f"), count.map(|n| n + 1));
+                assert_eq!(stdout_of(&host.exec("f", "cat /etc/hostname")), "f\n");
+            }
+            run(&host, "sandbox rm --forget f");
+            seen
+        };
+        let (first, _) = (fork(false), fork(false));
+        wait_until("an instance is ready", || {
+            run(&host, &format!("checkpoint ready a @{turn}"))["forks"] == 1
+        });
+        assert_eq!(fork(true), first);
+    }
+    run(&host, "sandbox rm --forget a");
+    assert_eq!(count_instances(&host), 0);
+    assert_eq!(host.find_leftovers(&[parent]), [""; 0]);
+}
+
+#[test]
+fn ready_rollback_is_durable_and_no_instance_outlives_its_daemon() {
+    let mut host = TestHost::new();
+    create_parent(&host);
+    run(&host, "checkpoint ready a @1 --rollback");
+    assert!(takes_ready(&host, "rollback a --to @1"));
+    assert_eq!(ask_counter(&host, "a"), None);
+    // The rollback needs the name of this instance, and not its state.
+    run(&host, "checkpoint ready a @1 --rollback");
+    for is_ready in [false, false, true, true] {
+        wait_until("an instance is ready", || {
+            !is_ready || run(&host, "checkpoint ready a @3")["rollback"] == true
+        });
+        assert_eq!(takes_ready(&host, "rollback a --to @3"), is_ready);
+        assert_eq!(ask_counter(&host, "a"), Some(2));
+        assert_eq!(stdout_of(&host.exec("a", "echo 1 >>/n; cat /n")), "1\n");
+    }
+    run(&host, "checkpoint ready a @3 --forks 1 --rollback");
+    host.kill();
+    host.start();
+    assert_eq!(count_instances(&host), 1);
+    assert_eq!(ask_counter(&host, "a"), Some(3));
+    host.kill_and_restore("a");
+    assert_eq!(ask_counter(&host, "a"), Some(4));
+    assert_eq!(stdout_of(&host.exec("a", "cat /n")), "1\n");
+    run(&host, "checkpoint ready a @3 --forks 1 --rollback");
+    host.stop();
+    assert_eq!(count_instances(&host), 1);
+}
+
+#[test]
+fn harmed_or_unlike_instance_is_not_taken_and_memory_comes_first() {
+    let host = TestHost::with_options(["--total-memory=128MiB".into()]);
+    create_parent(&host);
+    for options in [["--forks=33", "--ttl=1m"], ["--forks=1", "--ttl=2h"]] {
+        let refused = host.cli([&["checkpoint", "ready", "a", "@3"][..], &options].concat());
+        assert_eq!(refused.code, EXIT_INVALID, "{refused:?}");
+    }
+    run(&host, "checkpoint ready a @3 --forks 1");
+    assert!(!takes_ready(
+        &host,
+        "fork a bare --checkpoint @3 --files-only"
+    ));
+    let mut pids = host.processes(&host.list_spares()[0]).into_iter();
+    send_signal("-KILL", pids.find(|pid| !is_init(pid)).unwrap());
+    assert!(!takes_ready(&host, "fork a f --checkpoint @3"));
+    assert_eq!(ask_counter(&host, "f"), Some(2));
+
+    let partial = host.cli("checkpoint ready a @3 --forks 32 --ttl 1h".split(' '));
+    assert_eq!(partial.code, 3, "{partial:?}");
+    assert!(partial.stdout.contains("cannot spare") && count_instances(&host) > 3);
+    for name in ["bare", "f"] {
+        host.exec(name, "head -c 40M /dev/zero >/dev/shm/full");
+    }
+    wait_until("only the sandboxes are left", || {
+        count_instances(&host) == 3
+    });
+    assert_eq!(run(&host, "status")["sandboxes_running"], 3);
+}
+
+#[test]
+#[ignore = "waits for a lease and for timers: ops/test --long"]
+fn instance_stays_frozen_over_a_lapse_and_goes_with_its_checkpoint_or_its_time() {
+    let fleet = Fleet::new(1);
+    let host = fleet.host(0);
+    let parent = create_parent(host);
+    run(host, "checkpoint ready a @3 --forks 1");
+    send_signal("-STOP", host.daemon_pid());
+    wait_until("the guard has acted", || is_frozen(host, &parent));
+    send_signal("-CONT", host.daemon_pid());
+    assert_eq!(ask_counter(host, "a"), Some(2));
+    assert!(is_frozen(host, &host.list_spares()[0]));
+    assert!(takes_ready(host, "fork a f --checkpoint @3"));
+    assert_eq!(ask_counter(host, "f"), Some(2));
+
+    for (turn, cause) in [
+        (3, "checkpoint rm a @3"),
+        (1, "checkpoint ready a @1 --forks 1 --rollback --ttl 2s"),
+        (1, "checkpoint ready a @1 --release"),
+    ] {
+        run(
+            host,
+            &format!("checkpoint ready a @{turn} --forks 1 --rollback --ttl 1h"),
+        );
+        assert_eq!(count_instances(host), 4);
+        run(host, cause);
+        wait_until(cause, || count_instances(host) == 2);
+    }
+}
+
+#[test]
+#[ignore = "needs three hosts: ops/test --long"]
+fn forks_go_to_their_requested_instances_and_a_drain_removes_the_rest() {
+    let fleet = Fleet::new(3);
+    let (host, other) = (fleet.host(0), fleet.host(1));
+    run(host, "sandbox create a --image small --host host-0");
+    start_counter(host, "a");
+    run(other, "checkpoint ready a @3 --forks 5 --rollback --ttl 1h");
+    let forks = run(other, "fork a f --checkpoint @3 --count 3");
+    assert!(
+        (0..3).all(|n| forks["made"][n]["ready_for_ms"].is_u64()),
+        "{forks}"
+    );
+    assert!(takes_ready(other, "fork a g --checkpoint @3"));
+    run(other, "host drain host-0");
+    wait_until("the host is empty", || count_instances(host) == 0);
+    assert_eq!(ask_counter(other, "g"), Some(2));
+}

@@ -1,0 +1,90 @@
+//! Describes the start that a fork or a rollback needs, so that equal starts find each other.
+
+use tidepool_proto::manifest::Manifest;
+use tidepool_proto::{CheckpointId, SandboxId};
+use tidepool_runtime::SandboxSpec;
+
+use crate::context::HostContext;
+use crate::error::{HostError, Result};
+use crate::host::e2b::wants_boot_id;
+use crate::sandbox::record::SandboxRecord;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Fork,
+    Rollback,
+}
+
+/// A checkpoint of one sandbox, and its use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Source {
+    pub(crate) sandbox: SandboxId,
+    pub(crate) checkpoint: CheckpointId,
+    pub(crate) purpose: Purpose,
+}
+
+/// Everything that shapes an instance. A request takes only an instance of its own kind.
+#[derive(Clone, PartialEq)]
+pub(super) struct Kind {
+    pub(super) source: Source,
+    has_processes: bool,
+    pub(super) spec: SandboxSpec,
+    pub(super) init_nonce: [u8; 32],
+    pub(super) wants_boot_id: bool,
+}
+
+/// The inputs of a ready instance.
+#[derive(Clone)]
+pub(crate) struct Order {
+    pub(super) kind: Kind,
+    pub(super) manifest: Manifest,
+    /// The name of the sandbox that has caused the order, with its team.
+    pub(super) sandbox: String,
+}
+
+impl Order {
+    /// Describes the start of the sandbox with `record` from a planned `manifest`.
+    ///
+    /// # Errors
+    /// Invalid if such a sandbox is never restored ahead.
+    pub(crate) fn new(
+        host: &HostContext,
+        source: Source,
+        record: &SandboxRecord,
+        manifest: &Manifest,
+    ) -> Result<Self> {
+        if !record.spec.isolation.is_container() {
+            return Err(HostError::invalid("a microVM cannot have ready instances"));
+        }
+        if !record.spec.mounts.is_empty() {
+            return Err(HostError::invalid(
+                "a sandbox with directories of its host cannot have ready instances, since such a \
+                 directory may be replaced while an instance waits",
+            ));
+        }
+        let has_processes = manifest.processes.is_some();
+        let (mut spec, init_nonce) = if has_processes {
+            (
+                host.build_restored_spec(record, manifest)?,
+                manifest.init_nonce,
+            )
+        } else {
+            (host.build_fresh_spec(record), record.init_nonce)
+        };
+        if source.purpose == Purpose::Fork {
+            // The fork brings its own name. This one adds no line to `/etc/hosts`.
+            spec.hostname = "localhost".into();
+        }
+        Ok(Self {
+            kind: Kind {
+                source,
+                has_processes,
+                spec,
+                init_nonce,
+                wants_boot_id: !has_processes && wants_boot_id(record),
+            },
+            manifest: manifest.clone(),
+            sandbox: record.name.clone(),
+        })
+    }
+}

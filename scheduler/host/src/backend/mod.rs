@@ -50,6 +50,10 @@ pub(crate) trait Backend: Send + Sync {
         report: &Reporter,
     ) -> Result<Box<dyn Staged>>;
 
+    fn can_restore_ahead(&self) -> bool {
+        false
+    }
+
     /// Stages a checkpoint and does the slow part of its start. All processes are frozen then.
     /// The caller destroys the instance and its directory, also after a failure.
     async fn restore_ahead(

@@ -92,6 +92,10 @@ impl Backend for ContainerBackend {
         Ok(Box::new(StagedContainer { host, id, parts }))
     }
 
+    fn can_restore_ahead(&self) -> bool {
+        true
+    }
+
     async fn restore_ahead(
         &self,
         manifest: &Manifest,

@@ -53,7 +53,7 @@ impl Order {
         record: &SandboxRecord,
         manifest: &Manifest,
     ) -> Result<Self> {
-        if !record.spec.isolation.is_container() {
+        if !host.backends.choose(&record.spec)?.can_restore_ahead() {
             return Err(HostError::invalid("a microVM cannot have ready instances"));
         }
         if !record.spec.mounts.is_empty() {

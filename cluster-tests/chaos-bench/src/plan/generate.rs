@@ -4,8 +4,8 @@
 use tidepool_cluster_tests::random::Random;
 
 use super::script::{
-    Action, Fault, GROUP, GROUP_WITH_VOLUME, OWN_VOLUME, Operation, SANDBOXES, SMALL_MEMORY,
-    Script, Setup, Step, Version,
+    Action, Fault, GROUP, GROUP_WITH_VOLUME, NO_MOUNT, OWN_VOLUME, Operation, SANDBOXES,
+    SMALL_MEMORY, Script, Setup, Step, Version,
 };
 
 /// Operations with their weights. Every seed has these.
@@ -211,6 +211,7 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
         add_placement(&mut script, seed);
         add_resizes_and_logs(&mut script.steps, seed);
         add_volumes(&mut script, seed);
+        add_ready_instances(&mut script, seed);
         add_groups(&mut script.setup, seed);
         add_untouched_servers(&mut script.setup, seed);
     }
@@ -259,6 +260,34 @@ fn add_volumes(Script { setup, steps }: &mut Script, seed: u64) {
                 });
             }
         }
+    }
+}
+
+/// Ready instances wait through a step, most often through the start of a fault.
+fn add_ready_instances(Script { setup, steps }: &mut Script, seed: u64) {
+    let random = &mut Random::new(seed.rotate_left(12) ^ 102);
+    // The other seeds keep the ticks of all their sandboxes.
+    if seed % 3 != 1 {
+        return;
+    }
+    let place = random.below(SANDBOXES as u64) as usize;
+    setup.sandbox_options[place].push(NO_MOUNT.into());
+    if random.one_in(10) {
+        (setup.host_options).push("--without-shortcut=ready-instances".into());
+    }
+    for step in std::mem::take(steps) {
+        let is_fault = matches!(step.operation, Operation::Fault(_));
+        if !random.one_in(if is_fault { 3 } else { 60 }) {
+            steps.push(step);
+            continue;
+        }
+        let [before, after] =
+            [Operation::KeepReady, Operation::ReturnInSeries].map(|operation| Step {
+                operation,
+                place,
+                seed: random.number() as u32,
+            });
+        steps.extend([before, step, after]);
     }
 }
 

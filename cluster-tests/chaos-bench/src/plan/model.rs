@@ -137,6 +137,8 @@ pub(crate) struct Sandbox {
     pub(crate) last_command: Option<(ExecRequest, String)>,
     /// The limits of the last acknowledged resize.
     pub(crate) resized: ResizeSandbox,
+    /// The last checkpoint for which ready instances were requested.
+    pub(crate) ready: Option<CheckpointId>,
     /// The volume that it writes, which has all its files. It goes when its place is cleared.
     pub(crate) volume: Option<String>,
 }
@@ -152,6 +154,7 @@ impl Sandbox {
             checkpoints: BTreeSet::new(),
             kept: BTreeSet::new(),
             last_command: None,
+            ready: None,
             resized: ResizeSandbox::default(),
             volume: None,
         };

@@ -19,6 +19,8 @@ pub(crate) const OWN_VOLUME: &str = "--volume=OWN:/w";
 
 /// Two options of a place that the command line lacks. They make its sandbox a group, and with the
 /// second, the workload's files lie on a volume that both services mount.
+/// Such a sandbox lacks the directory of the ticks, which would rule out ready instances.
+pub(crate) const NO_MOUNT: &str = "--label=mounts=none";
 pub(crate) const GROUP: &str = "--group";
 pub(crate) const GROUP_WITH_VOLUME: &str = "--group=volume";
 
@@ -107,6 +109,10 @@ pub(crate) enum Operation {
     Build,
     /// Creates like sandboxes in a row, so that their host makes spare containers.
     CreateSeries,
+    /// Asks for ready instances of a checkpoint, which wait through the next steps.
+    KeepReady,
+    /// Forks a checkpoint and rolls back to it several times, if possible with ready instances.
+    ReturnInSeries,
     Restore,
     Rollback,
     Fork,

@@ -35,7 +35,10 @@ pub(super) fn list_checkpoints(world: &World, sandbox: &Sandbox) -> Checked<Vec<
 }
 
 /// Picks a checkpoint whose state the model knows exactly.
-fn pick_checkpoint(world: &mut World, sandbox: &Sandbox) -> Checked<Option<(CheckpointId, State)>> {
+pub(super) fn pick_checkpoint(
+    world: &mut World,
+    sandbox: &Sandbox,
+) -> Checked<Option<(CheckpointId, State)>> {
     let listed = list_checkpoints(world, sandbox)?;
     let picked = world.random.pick(&listed);
     Ok(sandbox
@@ -61,6 +64,15 @@ pub(super) fn roll_back(world: &mut World, sandbox: &mut Sandbox) -> Checked {
     let Some((id, state)) = pick_checkpoint(world, sandbox)? else {
         return Ok(());
     };
+    roll_back_to(world, sandbox, id, state)
+}
+
+pub(super) fn roll_back_to(
+    world: &mut World,
+    sandbox: &mut Sandbox,
+    id: CheckpointId,
+    state: State,
+) -> Checked {
     let request = RestoreRequest {
         checkpoint: Some(id.to_string()),
         files_only: world.random.one_in(6),
@@ -87,6 +99,16 @@ pub(super) fn fork_anywhere(world: &mut World, parent: &mut Sandbox) -> Checked<
     let Some((id, state)) = older else {
         return fork_present(world, parent).map(Some);
     };
+    fork_older(world, parent, id, state)
+}
+
+/// Returns nothing if a rule has removed the checkpoint.
+pub(super) fn fork_older(
+    world: &mut World,
+    parent: &Sandbox,
+    id: CheckpointId,
+    state: State,
+) -> Checked<Option<Sandbox>> {
     let request = ForkRequest {
         checkpoint: Some(id.to_string()),
         ..draw_fork(world)

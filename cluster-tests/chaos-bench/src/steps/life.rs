@@ -8,7 +8,7 @@ use super::groups::describe_source;
 use super::secret::set_secret;
 use super::turns::{acknowledge_key, save_memory, take_turn};
 use crate::plan::model::{Sandbox, State};
-use crate::plan::script::{Action, OWN_VOLUME, Version};
+use crate::plan::script::{Action, NO_MOUNT, OWN_VOLUME, Version};
 use crate::rig::client::unless_gone;
 use crate::rig::image::IMAGE;
 use crate::violation::{Checked, Kind};
@@ -43,7 +43,7 @@ pub(super) fn fill_place(
     }
     let (out, source) = (world.ticks.dir.display(), describe_source(world, &sandbox));
     let mut line = format!("sandbox create {name} {source} --key={name}");
-    if !sandbox.has_option("--isolation=vm") {
+    if !sandbox.has_option("--isolation=vm") && !sandbox.has_option(NO_MOUNT) {
         line += &format!(" --mount={out}:/out");
     }
     if let Some(volume) = &volume {

@@ -12,6 +12,7 @@ mod life;
 mod lifetimes;
 mod logs;
 mod placement;
+mod ready;
 mod resize;
 mod secret;
 pub(crate) mod store;
@@ -24,7 +25,9 @@ use tidepool_cluster_tests::random::Random;
 use tidepool_proto::api::SandboxState::{Dead, Paused, Running};
 
 use crate::plan::model::Sandbox;
-use crate::plan::script::{Action, Fault, GROUP, Operation, SANDBOXES, SMALL_MEMORY, Step};
+use crate::plan::script::{
+    Action, Fault, GROUP, NO_MOUNT, Operation, SANDBOXES, SMALL_MEMORY, Step,
+};
 use crate::rig::faults;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
@@ -111,6 +114,9 @@ fn applies(world: &World, step: Step) -> bool {
         Operation::ReadLog => !world.setup.is_mixed && sandbox.last_command.is_some(),
         Operation::Resize => !world.setup.is_mixed && !sandbox.has_option("--isolation=vm"),
         Operation::ShareVolume | Operation::HandOverVolume => sandbox.volume.is_some(),
+        Operation::KeepReady | Operation::ReturnInSeries => {
+            runs && sandbox.has_option(NO_MOUNT) && !sandbox.has_option("--isolation=vm")
+        }
         Operation::Wake => !runs,
         Operation::Stop => sandbox.phase != Dead,
         Operation::Rollback => sandbox.phase != Paused,
@@ -158,6 +164,8 @@ fn dispatch(
         Operation::Pull => images::pull_image(world),
         Operation::Build => images::build_image(world),
         Operation::CreateSeries => life::create_series(world),
+        Operation::KeepReady => lend(world, place, ready::keep_ready),
+        Operation::ReturnInSeries => lend(world, place, ready::return_in_series),
         Operation::Forget => life::clear_place(world, place),
         Operation::Rollback => lend(world, place, history::roll_back),
         Operation::Fork => {

@@ -27,6 +27,15 @@ pub enum VmAccelerator {
     Tcg,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum VmCpu {
+    Auto,
+    Basic,
+    Haswell,
+    CascadeLake,
+    Zen,
+}
+
 /// The choice of a probe set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Probes {
@@ -381,6 +390,11 @@ pub struct Config {
         default_value = "kvm"
     )]
     pub vm_accelerator: VmAccelerator,
+
+    /// CPU model of new microVMs under KVM. `auto` takes the best model that this host can run.
+    /// Give hosts of different ages the model of the oldest, so that microVMs can move among them.
+    #[arg(long, value_enum, value_name = "MODEL", default_value = "auto")]
+    pub vm_cpu: VmCpu,
 
     /// Name of this host in `tidepool status` and `tidepool host list` [default: the machine's host
     /// name].

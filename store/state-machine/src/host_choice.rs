@@ -87,7 +87,11 @@ impl Candidate<'_> {
         let mut misfits: Vec<_> = origin.flat_map(|o| o.list_misfits(profile)).collect();
         let (maker, xsave) = (&self.load.cpu_maker, self.load.xsave_bytes);
         if !maker.is_empty() && !demand.cpu_maker.is_empty() && *maker != demand.cpu_maker {
-            misfits.push(format!("a CPU of the maker {maker}"));
+            misfits.push(format!("the CPU {maker} for microVMs"));
+        }
+        // A slash precedes a model other than the basic one. Such models came with placement.
+        if demand.cpu_maker.contains('/') && !self.host.meets(&[needs::PLACEMENT.to_owned()]) {
+            misfits.push("a release without the CPU model of the microVM".into());
         }
         if xsave != 0 && demand.xsave_bytes != 0 && xsave != demand.xsave_bytes {
             misfits.push(format!("a CPU with {xsave} bytes of registers"));

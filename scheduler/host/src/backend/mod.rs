@@ -87,6 +87,11 @@ pub(crate) trait Backend: Send + Sync {
         None
     }
 
+    /// Returns `MAKER` or `MAKER/MODEL`, if its guests can go on only at hosts with the same text.
+    fn describe_guest_cpu(&self) -> String {
+        String::new()
+    }
+
     /// Lists the reasons why saved processes cannot run on this host.
     fn list_misfits(&self, needed: &Compat, notes: &CheckpointNotes) -> Vec<String>;
 

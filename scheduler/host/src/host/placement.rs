@@ -1,7 +1,6 @@
 //! Describes this host's load and the demands of sandboxes, and asks the store where they fit.
 //! `operations/` and `cluster/` call this. See `docs/design/87-placement.md`.
 
-use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -26,14 +25,6 @@ const ADVICE_TIME: Duration = Duration::from_secs(2);
 const WORK_TIME: Duration = Duration::from_secs(10);
 /// A sandbox that has arrived within this time is among the last to move again.
 const REST_MS: u64 = 5 * 60 * 1000;
-
-static CPU_MAKER: LazyLock<String> = LazyLock::new(|| {
-    let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let maker = info.lines().find_map(|line| line.strip_prefix("vendor_id"));
-    maker
-        .map_or("", |m| m.trim_matches([' ', '\t', ':']))
-        .into()
-});
 
 impl Host {
     pub(crate) fn describe_memory(&self) -> HostMemory {
@@ -62,11 +53,16 @@ impl Host {
             sandboxes: load.sandboxes + membership.count_settled() as u32,
             waiting: self.count_waiting() as u32,
             images: Some(self.images.local.take_next_range()),
-            cpu_maker: CPU_MAKER.clone(),
+            cpu_maker: self.describe_guest_cpu(),
             xsave_bytes: self.find_xsave_bytes().unwrap_or(0),
             isolation: self.config.isolation.name().into(),
             ..load
         }
+    }
+
+    fn describe_guest_cpu(&self) -> String {
+        let vms = self.backends.find(Isolation::Vm);
+        vms.map(|vms| vms.describe_guest_cpu()).unwrap_or_default()
     }
 
     fn find_xsave_bytes(&self) -> Option<u32> {
@@ -133,7 +129,7 @@ impl Host {
             needs,
             arch: self.compat.arch.clone(),
             cpu_maker: match is_under_kvm {
-                true => CPU_MAKER.clone(),
+                true => self.describe_guest_cpu(),
                 false => String::new(),
             },
             ..Demand::default()

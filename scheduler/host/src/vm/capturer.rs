@@ -21,8 +21,9 @@ use crate::error::{HostError, Result};
 use crate::vm::files::{Base, read_files};
 use crate::vm::guest::Guest;
 use crate::vm::host::VmHost;
+use crate::vm::last_saved::LastSaved;
 use crate::vm::link::Chunks;
-use crate::vm::machine::{Description, Snapshot, StoredPages, VERSION};
+use crate::vm::machine::{Description, Snapshot, StoredPages, choose_version};
 
 pub(super) struct VmCapturer {
     host: Arc<VmHost>,
@@ -109,10 +110,11 @@ impl VmCapturer {
         }
         let mut pages = None;
         if plan.processes == ProcessPlan::Dump || capture.processes.is_some() {
-            pages = Some(
-                StoredPages::secure(self.pages.take(), &self.host, &self.guest, request.upload)
-                    .await?,
-            );
+            let mut last = self.pages.take();
+            if let (None, Some(machine)) = (&last, &capture.processes) {
+                last = StoredPages::recover(&self.host, &self.guest, machine.tree).await;
+            }
+            pages = Some(StoredPages::secure(last, &self.host, &self.guest, request.upload).await?);
         }
         *is_still = true;
         let files = self.capture_files(serial, request).await?;
@@ -135,7 +137,8 @@ impl VmCapturer {
         }
         let (host, shape, upper) = (self.host.clone(), self.guest.identity.shape, files.tree);
         let description = Description {
-            version: VERSION,
+            version: choose_version(&shape),
+            qemu: None,
             shape,
             cpu_vendor: host.setup.cpu_vendor.clone(),
             image_digest: self.guest.identity.image_digest.clone(),
@@ -145,7 +148,7 @@ impl VmCapturer {
         capture.files = Some(files);
         let snapshot = self
             .guest
-            .work(move |guest| pages.take_snapshot(&host, guest, &description));
+            .work(move |guest| pages.take_snapshot(&host, guest, description));
         Ok(Some((snapshot.await?, report.alive)))
     }
 
@@ -245,9 +248,7 @@ impl VmCapturer {
             .await;
         let (tree, bytes, pages) = snapshot.upload(&self.host, request.upload).await?;
         self.pages = Some(pages);
-        if self.guest.is_paused() {
-            self.guest.vm.write_note(Note::SavedAs, &tree.to_string())?;
-        }
+        LastSaved(&self.guest.vm).set(tree, !self.guest.is_paused())?;
         // A machine needs nothing of its host's kernel. Its description has the rest.
         let compat = Compat {
             arch: std::env::consts::ARCH.into(),
@@ -284,9 +285,7 @@ impl Capturer for VmCapturer {
             beside_tree: notes.map(|notes| notes.beside_tree).unwrap_or_default(),
         };
         self.pending = self.committed.clone();
-        let is_saved = |image: &ProcessImage| {
-            self.guest.vm.read_note(Note::SavedAs) == Some(image.tree.to_string())
-        };
+        let is_saved = |image: &ProcessImage| LastSaved(&self.guest.vm).equals_guest(image.tree);
         let mut saved = None;
         if !capture.processes.as_ref().is_some_and(is_saved) {
             saved = self.visit_guest(request, &mut capture).await?;

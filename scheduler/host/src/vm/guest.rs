@@ -11,10 +11,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tidepool_guest::messages::{Request, Wake};
 use tidepool_runtime::INIT_PORT;
-use tidepool_runtime::vm::{Monitor, Note, Shape, Vm};
+use tidepool_runtime::vm::{Monitor, Shape, Vm};
 use tokio::sync::Semaphore;
 
 use crate::error::{Context, Result};
+use crate::vm::last_saved::LastSaved;
 use crate::vm::link::{Chunks, Link};
 
 /// The time limits of requests that work on files, and of all others.
@@ -203,7 +204,7 @@ impl Guest {
     /// Lets the guest go on from any state.
     #[tracing::instrument(level = "debug", skip_all)]
     pub(super) fn wake(&self, freezes_programs: bool) -> Result<()> {
-        self.vm.write_note(Note::SavedAs, "")?;
+        LastSaved(&self.vm).note_run()?;
         self.open_monitor()?
             .go_on()
             .context("resuming the microVM")?;

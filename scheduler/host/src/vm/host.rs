@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidepool_runtime::Resources;
 use tidepool_runtime::vm::{
-    Accelerator, Origin, Shape, VmOrder, Vms, find_kvm_defect, find_programs,
+    Accelerator, CpuModel, Note, Origin, Shape, Vm, VmOrder, Vms, find_kvm_defect, find_programs,
 };
+use tidepool_runtime::{Resources, Shortcut};
 use tokio::sync::OnceCell;
 
 use crate::config::{Config, VmAccelerator};
@@ -19,6 +19,7 @@ use crate::state::boot::read_boot_id;
 use crate::state::state_dir::StateDir;
 use crate::store::transfer::Store;
 use crate::vm::cache::FileCache;
+use crate::vm::cpu::{choose_cpu, read_cpu_vendor};
 
 // The files of a microVM, in a stored machine and in its directory.
 pub(super) const MEMORY: &str = "memory";
@@ -33,6 +34,8 @@ pub(crate) struct VmSetup {
     pub(super) accelerator: Accelerator,
     pub(super) programs: PathBuf,
     pub(super) agent: PathBuf,
+    /// The CPU of the guests that boot here.
+    pub(super) cpu_model: CpuModel,
     /// Under KVM, a guest's kernel adapts to the maker of the CPU. Empty for emulation.
     pub(super) cpu_vendor: String,
     /// Changes with these programs, and with each boot of the host: cached files are never synced.
@@ -80,37 +83,27 @@ impl VmSetup {
         }
         let open = |device| File::options().read(true).write(true).open(device);
         open("/dev/net/tun").map_err(|e| format!("/dev/net/tun: {e}"))?;
-        let (accelerator, cpu_vendor) = match config.vm_accelerator {
-            VmAccelerator::Tcg => (Accelerator::Tcg, String::new()),
+        let (accelerator, cpu_model, cpu_vendor) = match config.vm_accelerator {
+            VmAccelerator::Tcg => (Accelerator::Tcg, CpuModel::Basic, String::new()),
             VmAccelerator::Kvm => {
                 let remedy = "`--vm-accelerator tcg` emulates, which is no security boundary";
                 open("/dev/kvm").map_err(|e| format!("/dev/kvm: {e}; {remedy}"))?;
-                match find_kvm_defect(&programs).await {
-                    Ok(None) => {}
-                    Ok(Some(defect)) => return Err(format!("{defect}; {remedy}")),
-                    // A busy host must not lose the microVMs that it is about to adopt.
-                    Err(error) => tracing::warn!(%error, "cannot try KVM, offering it untried"),
-                }
-                (Accelerator::Kvm, read_cpu_vendor())
+                let vendor = read_cpu_vendor();
+                let find_defect = |model| find_kvm_defect(&programs, model);
+                let chosen = choose_cpu(config.vm_cpu, &vendor, find_defect).await;
+                let model = chosen.map_err(|defect| format!("{defect}; {remedy}"))?;
+                (Accelerator::Kvm, model, vendor)
             }
         };
         Ok(Self {
             accelerator,
             programs,
             agent,
+            cpu_model,
             cpu_vendor,
             edition,
         })
     }
-}
-
-fn read_cpu_vendor() -> String {
-    let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let vendor = info.lines().find_map(|line| line.strip_prefix("vendor_id"));
-    vendor
-        .unwrap_or_default()
-        .trim_start_matches(['\t', ' ', ':'])
-        .to_owned()
 }
 
 impl VmHost {
@@ -142,6 +135,24 @@ impl VmHost {
             cache,
             staging_dir: state.sandboxes(),
         })
+    }
+
+    /// Returns the proof for a running microVM. An upgrade ends the host's proof, but the microVM
+    /// keeps its QEMU and the host's kernel, so it keeps its copy of the proof too.
+    pub(super) fn share_proof(&self, vm: &Vm) -> Proof {
+        if let Some(proof) = self.proof.get() {
+            // Without the note, the next daemon only copies more.
+            let _ = vm.write_note(Note::Proof, &serde_json::json!(proof).to_string());
+            return *proof;
+        }
+        let note = vm.read_note(Note::Proof).unwrap_or_default();
+        let mut proof: Proof = serde_json::from_str(&note).unwrap_or_default();
+        proof.memory &= self
+            .vms
+            .resources()
+            .shortcuts()
+            .is_on(Shortcut::WriteTracking);
+        proof
     }
 
     /// Describes the microVM whose files lie in `dir`.

@@ -10,11 +10,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
+use tidepool_fs::dump_tree::DumpTree;
 use tidepool_fs::page_files::{Patch, copy_ranges, pack_patches, store_files};
 use tidepool_guest::messages::{Request, Serial};
 use tidepool_proto::recipe::{Recipe, Segment};
 use tidepool_proto::{ChunkName, ErrorKind, TreeId};
-use tidepool_runtime::vm::{GuestMemory, Shape};
+use tidepool_runtime::vm::{CpuModel, GuestMemory, Shape};
 use tidepool_scheduler_core::pages::{PAGE, PageIndex};
 use tidepool_scheduler_core::slicing::SlicedRecipe;
 use tokio::task::spawn_blocking;
@@ -23,16 +24,19 @@ use crate::error::{Context, HostError, Obstacle, Result};
 use crate::store::transfer::Upload;
 use crate::vm::guest::Guest;
 use crate::vm::host::{DEVICES, DISK, MEMORY, Proof, VmHost};
+use crate::vm::last_saved::LastSaved;
 use crate::vm::link::Chunks;
 
 pub(super) const DESCRIPTION: &str = "machine.json";
 /// Stands for the devices, the bytes of an image's file and the agent's protocol.
-pub(super) const VERSION: u32 = 1;
+pub(super) const VERSION: u32 = 2;
 const PART_BYTES: u64 = 256 << 10;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Description {
     pub(super) version: u32,
+    /// The version of the QEMU that has saved the devices. Release 0.4 did not store it.
+    pub(super) qemu: Option<String>,
     pub(super) shape: Shape,
     pub(super) cpu_vendor: String,
     /// The hash of the image's file. The guest's kernel has cached places in it.
@@ -57,6 +61,15 @@ pub(super) struct Snapshot {
     index: PageIndex,
     /// Programs stand still from then until the wake.
     pub(super) held_at: Instant,
+}
+
+/// Returns the lowest version that describes a machine, so that older hosts run all that they can.
+pub(super) fn choose_version(shape: &Shape) -> u32 {
+    if shape.cpu_model == CpuModel::Basic {
+        1
+    } else {
+        2
+    }
 }
 
 /// Pins the packs that were not offered, and returns those that the store lacks.
@@ -101,6 +114,22 @@ impl StoredPages {
         }
     }
 
+    /// Reads the machine that an earlier daemon has stored, if all writes since are still marked.
+    pub(super) async fn recover(host: &VmHost, guest: &Guest, machine: TreeId) -> Option<Self> {
+        if !LastSaved(&guest.vm).is_base_of_tracking(machine) {
+            return None;
+        }
+        let source = host.store.fetcher();
+        let read = spawn_blocking(move || DumpTree::load(machine, source)?.read_recipes(|_| true));
+        match read.await.ok()? {
+            Ok(mut all) => Some(Self::of_restore(all.remove(MEMORY)?, all.remove(DISK)?)),
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the last VM snapshot, sending all pages");
+                None
+            }
+        }
+    }
+
     /// Returns `last` if the store still has all of it. Else it sends everything, while the guest runs.
     #[tracing::instrument(level = "debug", skip_all)]
     pub(super) async fn secure(
@@ -116,6 +145,7 @@ impl StoredPages {
         {
             return Ok(last);
         }
+        LastSaved(&guest.vm).clear()?;
         let (key, mut sink) = (host.store.key.clone(), upload.sink());
         let mut pack_all = move |guest: &Guest| -> io::Result<Self> {
             guest
@@ -146,12 +176,9 @@ impl StoredPages {
         self,
         host: &VmHost,
         guest: &Guest,
-        description: &Description,
+        mut description: Description,
     ) -> Result<Snapshot> {
-        let (doing, proof) = (
-            "saving the microVM",
-            host.proof.get().copied().unwrap_or_default(),
-        );
+        let (doing, proof) = ("saving the microVM", host.share_proof(&guest.vm));
         let begin = |base: Recipe| -> Result<Patch> {
             Ok(Patch {
                 file: host.create_spool(base.len())?,
@@ -165,6 +192,8 @@ impl StoredPages {
             guest.vm.open_disk().context(doing)?,
         );
         let (mut monitor, size) = (guest.open_monitor()?, description.shape.disk_bytes);
+        description.qemu = Some(monitor.read_version().context(doing)?);
+        LastSaved(&guest.vm).clear()?;
         if proof.disk {
             add_blocks(
                 host,
@@ -203,7 +232,7 @@ impl StoredPages {
                 .and_then(|()| Patch::of_whole(file))
                 .context(doing)
         };
-        let description = serde_json::to_vec(description).map_err(HostError::caused_by)?;
+        let description = serde_json::to_vec(&description).map_err(HostError::caused_by)?;
         let files = Arc::new([pages, blocks, of_bytes(&devices)?, of_bytes(&description)?]);
         Ok(Snapshot {
             files,

@@ -7,17 +7,19 @@
 //! | [`templates`], [`trial`] | booted guests to start from; the proof of tracking |
 //! | [`instance`], [`upkeep`] | requests to a running microVM, and its supervision |
 //! | [`console`] | the reason why a guest has ended |
-//! | [`capturer`], [`files`], [`machine`] | its turns |
+//! | [`capturer`], [`files`], [`machine`], [`last_saved`] | its turns |
 //! | [`guest`], [`link`] | stopping and waking a guest; the connection to its agent |
-//! | [`host`], [`cache`] | the parts that all share |
+//! | [`host`], [`cache`], [`cpu`] | the parts that all share |
 
 mod cache;
 mod capturer;
 mod console;
+mod cpu;
 mod files;
 mod guest;
 pub(crate) mod host;
 mod instance;
+mod last_saved;
 mod link;
 mod machine;
 mod staging;
@@ -33,7 +35,7 @@ use tidepool_builder::Executor;
 use tidepool_proto::api::{BuildEvent, HostStatus};
 use tidepool_proto::manifest::{Compat, Manifest};
 use tidepool_proto::{SandboxId, needs};
-use tidepool_runtime::vm::{Accelerator, Note};
+use tidepool_runtime::vm::{Accelerator, CpuModel, Note};
 use tidepool_runtime::{SandboxName, SandboxSpec};
 use tokio::sync::mpsc;
 
@@ -78,8 +80,8 @@ impl Backend for VmBackend {
 
     fn complete_status(&self, status: &mut HostStatus) {
         let accelerator = match self.0.setup.accelerator {
-            Accelerator::Kvm => "KVM",
-            Accelerator::Tcg => "emulated, which is no security boundary",
+            Accelerator::Kvm => format!("KVM with the CPU model {}", self.0.setup.cpu_model.name()),
+            Accelerator::Tcg => "emulated, which is no security boundary".to_owned(),
         };
         let tracking = match self.0.proof.get().map(|proof| (proof.memory, proof.disk)) {
             None => "write tracking is not tested yet",
@@ -88,6 +90,14 @@ impl Backend for VmBackend {
             Some((_, false)) => "each checkpoint reads the whole disk",
         };
         status.microvms = Some(format!("{accelerator}; {tracking}"));
+    }
+
+    fn describe_guest_cpu(&self) -> String {
+        let setup = &self.0.setup;
+        match setup.cpu_model {
+            CpuModel::Basic => setup.cpu_vendor.clone(),
+            model => format!("{}/{}", setup.cpu_vendor, model.name()),
+        }
     }
 
     fn can_save_processes(&self) -> bool {

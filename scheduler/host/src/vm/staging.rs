@@ -13,7 +13,7 @@ use tidepool_proto::manifest::{Manifest, ProcessImage};
 use tidepool_proto::recipe::Recipe;
 use tidepool_proto::{ErrorKind, SandboxId, TreeId};
 use tidepool_runtime::SandboxSpec;
-use tidepool_runtime::vm::{Accelerator, Shape};
+use tidepool_runtime::vm::{Accelerator, CpuModel, Shape, find_kvm_defect};
 use tokio::task::spawn_blocking;
 
 use crate::backend::{Launch, offer_files_only, offer_salvage};
@@ -63,9 +63,10 @@ pub(super) fn list_trees(manifest: &Manifest) -> (TreeId, Option<TreeId>) {
 }
 
 /// Rounds the limits of a sandbox to sizes that a guest can have. The image comes later.
-fn choose_shape(spec: &SandboxSpec, accelerator: Accelerator) -> Shape {
+fn choose_shape(spec: &SandboxSpec, accelerator: Accelerator, cpu_model: CpuModel) -> Shape {
     Shape {
         accelerator,
+        cpu_model,
         cpus: spec.cpu_millis.map_or(1, |millis| millis.div_ceil(1000)),
         memory_bytes: spec.memory_bytes.unwrap_or_default() / UNIT * UNIT,
         disk_bytes: choose_size(spec.disk_bytes.unwrap_or_default()) / BLOCK * BLOCK,
@@ -77,7 +78,7 @@ impl StagedVm {
     fn begin(host: &Arc<VmHost>, id: SandboxId, spec: &SandboxSpec) -> Result<Self> {
         let dir = StagingDir::create(&host.staging_dir, &format!("{id}."))?;
         fs::create_dir(dir.path().join(FILES)).context("making the directory of a microVM")?;
-        let shape = choose_shape(spec, host.setup.accelerator);
+        let shape = choose_shape(spec, host.setup.accelerator, host.setup.cpu_model);
         Ok(Self {
             host: host.clone(),
             dir,
@@ -199,6 +200,7 @@ impl StagedVm {
         let (host, tree, upper) = (self.host.clone(), machine.tree, manifest.upper);
         let (description, memory, disk) =
             spawn_blocking(move || open_machine(&host, tree, upper)).await??;
+        check_cpu(&self.host, description.shape.cpu_model).await?;
         let _space = self
             .host
             .disks
@@ -280,15 +282,30 @@ fn open_machine(
 /// Reads the description of a machine, and refuses a machine that a host of this kind cannot run.
 fn read_description(json: &[u8], accelerator: Accelerator, vendor: &str) -> Result<Description> {
     let description = serde_json::from_slice::<Description>(json).ok();
-    let why = match description.filter(|found| found.version == VERSION) {
+    let why = match description.filter(|found| found.version <= VERSION) {
         Some(found) if found.shape.accelerator == accelerator && found.cpu_vendor == vendor => {
             return Ok(found);
         }
         Some(_) => "it ran with another accelerator, or on a CPU of another maker",
         None => "it is of a later release",
     };
+    Err(refuse_machine(why))
+}
+
+/// Tries a model that this host has not chosen. If the trial cannot run, the start decides.
+async fn check_cpu(host: &VmHost, model: CpuModel) -> Result<()> {
+    if ![CpuModel::Basic, host.setup.cpu_model].contains(&model)
+        && let Ok(Some(defect)) = find_kvm_defect(&host.setup.programs, model).await
+    {
+        let why = format!("it has the CPU model {}, and {defect}", model.name());
+        return Err(refuse_machine(&why));
+    }
+    Ok(())
+}
+
+fn refuse_machine(why: &str) -> HostError {
     let text = format!("this host cannot run the saved machine: {why}");
-    Err(HostError::new(ErrorKind::Unavailable, text).about_processes())
+    HostError::new(ErrorKind::Unavailable, text).about_processes()
 }
 
 /// Writes some files of a machine to an empty directory. Returns the bytes that came from the store.
@@ -314,6 +331,7 @@ async fn fetch_files(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::vm::machine::choose_version;
     use Accelerator::{Kvm, Tcg};
 
     #[test]
@@ -324,10 +342,32 @@ mod tests {
             disk_bytes: Some((1 << 30) + 5),
             ..SandboxSpec::default()
         };
-        let shape = choose_shape(&spec, Tcg);
+        let shape = choose_shape(&spec, Tcg, CpuModel::Basic);
         assert_eq!((shape.cpus, shape.memory_bytes), (2, 256 << 20));
         assert!(shape.disk_bytes > 1 << 30 && shape.disk_bytes.is_multiple_of(BLOCK));
-        assert_eq!(choose_shape(&SandboxSpec::default(), Tcg).cpus, 1);
+        assert_eq!(
+            choose_shape(&SandboxSpec::default(), Tcg, CpuModel::Basic).cpus,
+            1
+        );
+    }
+
+    #[test]
+    fn machine_of_version_1_has_the_basic_cpu_and_only_another_cpu_raises_the_version() {
+        let json = serde_json::json!({
+            "version": 1, "cpu_vendor": "AMD", "image_digest": "", "upper": TreeId([1; 32]),
+            "serial": 1,
+            "shape": {
+                "accelerator": "kvm", "cpus": 1, "memory_bytes": 2, "image_bytes": 3, "disk_bytes": 4
+            },
+        });
+        let found = read_description(json.to_string().as_bytes(), Kvm, "AMD");
+        let mut shape = found.unwrap().shape;
+        assert_eq!(
+            (shape.cpu_model, choose_version(&shape)),
+            (CpuModel::Basic, 1)
+        );
+        shape.cpu_model = CpuModel::Zen;
+        assert_eq!(choose_version(&shape), 2);
     }
 
     #[test]
@@ -335,7 +375,8 @@ mod tests {
         let encode = |version| {
             let description = Description {
                 version,
-                shape: choose_shape(&SandboxSpec::default(), Kvm),
+                shape: choose_shape(&SandboxSpec::default(), Kvm, CpuModel::Zen),
+                qemu: None,
                 cpu_vendor: "AMD".into(),
                 image_digest: String::new(),
                 upper: TreeId([1; 32]),

@@ -18,6 +18,7 @@ use crate::vm::files::Base;
 use crate::vm::guest::{Guest, Identity};
 use crate::vm::host::VmHost;
 use crate::vm::instance::MicroVm;
+use crate::vm::last_saved::LastSaved;
 use crate::vm::link::Chunks;
 use crate::vm::machine::StoredPages;
 use crate::vm::staging::{Contents, FILES, StagedVm};
@@ -59,6 +60,9 @@ pub(super) async fn start_staged(
                     index: None,
                 }),
             };
+            let version = description.qemu.as_deref().unwrap_or("10.0");
+            let guest =
+                guest.map_err(|e| e.context(format!("loading a machine of QEMU {version}")));
             let pages = StoredPages::of_restore(memory.clone(), disk.clone());
             Ok(hand_over(
                 host,
@@ -95,7 +99,7 @@ async fn start_qemu(staged: &StagedVm, launch: &Launch<'_>) -> Result<Arc<Guest>
         &serde_json::to_string(&identity).map_err(HostError::caused_by)?,
     )?;
     if let Some((_, Some(machine))) = staged.trees {
-        vm.write_note(Note::SavedAs, &machine.to_string())?;
+        LastSaved(&vm).set(machine, false)?;
     }
     Ok(Guest::new(vm, identity))
 }

@@ -35,8 +35,11 @@ pub(super) async fn link_template(
     dir: &Path,
 ) -> Result<()> {
     let name = format!(
-        "template-{image}-{}-{}-{}",
-        shape.cpus, shape.memory_bytes, shape.disk_bytes
+        "template-{image}-{}-{}-{}-{}",
+        shape.cpu_model.name(),
+        shape.cpus,
+        shape.memory_bytes,
+        shape.disk_bytes
     );
     let linked = host
         .cache

@@ -1,6 +1,7 @@
 //! The machine that QEMU shows a guest. Stored machines have the state of exactly these devices, so
 //! a change here needs a new version of their format.
 
+use super::cpu::CpuModel;
 use crate::network::tap::Tap;
 use crate::program_paths::find_program;
 use serde::{Deserialize, Serialize};
@@ -16,8 +17,6 @@ pub(super) const INITRD: &str = "initrd";
 
 pub(super) const BOARD: &str =
     "pc-q35-10.0,smm=off,sata=off,smbus=off,vmport=off,i8042=off,suppress-vmdesc=on";
-pub(super) const CPU: &str =
-    "Haswell-v4,erms=off,pcid=off,invpcid=off,spec-ctrl=off,tsc-deadline=off,x2apic=off,enforce=on";
 
 /// The memory of QEMU itself, and that of an emulator's translated code.
 const OWN_BYTES: u64 = 128 << 20;
@@ -30,10 +29,12 @@ pub enum Accelerator {
     Tcg,
 }
 
-/// The sizes that a guest learns when it boots.
+/// The CPU and the sizes that a guest learns when it boots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shape {
     pub accelerator: Accelerator,
+    #[serde(default)]
+    pub cpu_model: CpuModel,
     pub cpus: u32,
     pub memory_bytes: u64,
     pub image_bytes: u64,
@@ -90,6 +91,7 @@ pub(super) fn list_arguments(order: &VmOrder, monitor: RawFd, links: &[Tap]) -> 
         Accelerator::Kvm => "kvm".into(),
         Accelerator::Tcg => format!("tcg,tb-size={}", CODE_BYTES >> 20),
     };
+    let cpu = order.shape.cpu_model.build_argument();
     let all_bytes = memory_bytes + image_bytes + (1 << 30);
     let mut words = format!(
         "/{PROGRAMS}/lib/ld-linux-x86-64.so.2 --library-path /{PROGRAMS}/lib
@@ -97,7 +99,7 @@ pub(super) fn list_arguments(order: &VmOrder, monitor: RawFd, links: &[Tap]) -> 
         -sandbox on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny
         -M {BOARD}
         -M memory-backend=ram,mem-merge=off,dump-guest-core=off -smp {cpus}
-        -cpu {CPU}
+        -cpu {cpu}
         -nodefaults -no-user-config -display none -no-reboot -S
         -global migration.send-configuration=off -global migration.announce-rounds=0
         -chardev socket,id=monitor,fd={monitor},server=on,wait=off -mon monitor,mode=control

@@ -1,6 +1,7 @@
 //! Tries whether this host's KVM can give a guest its CPU. The daemon asks at its start.
 
-use super::hardware::{BOARD, CPU};
+use super::cpu::CpuModel;
+use super::hardware::BOARD;
 use crate::command::{run, tail};
 use crate::error::{Context, Result};
 use std::io::Write;
@@ -16,15 +17,16 @@ const QUOTED_BYTES: usize = 300;
 ///
 /// # Errors
 /// QEMU could not be run, or did not end in time. That says nothing about KVM.
-pub async fn find_kvm_defect(programs: &Path) -> Result<Option<String>> {
+pub async fn find_kvm_defect(programs: &Path, model: CpuModel) -> Result<Option<String>> {
     let no_pipe = || "cannot write to QEMU".to_owned();
     // The pipe stays open: at its end, QEMU would drop the requests that it has yet to run.
     let (input, mut requests) = std::io::pipe().context(no_pipe)?;
     requests
         .write_all(br#"{"execute": "qmp_capabilities"} {"execute": "quit"}"#)
         .context(no_pipe)?;
+    let cpu = model.build_argument();
     let arguments = format!(
-        "--library-path lib ./qemu-system-x86_64 -L firmware -accel kvm -M {BOARD} -cpu {CPU} -m 16
+        "--library-path lib ./qemu-system-x86_64 -L firmware -accel kvm -M {BOARD} -cpu {cpu} -m 16
         -nodefaults -no-user-config -display none -S -qmp stdio"
     );
     let mut qemu = Command::new(programs.join("lib/ld-linux-x86-64.so.2"));
@@ -42,8 +44,9 @@ pub async fn find_kvm_defect(programs: &Path) -> Result<Option<String>> {
 fn describe_refusal(messages: &str) -> String {
     let lacking = Vec::from_iter(messages.lines().filter_map(|line| {
         let (_, place) = line.split_once("doesn't support requested feature: ")?;
-        // The name follows the leaf and the register, and may have a dot itself.
-        place.split(' ').next()?.splitn(3, '.').nth(2)
+        // The name follows an MSR, or a leaf and a register. It may have a dot itself.
+        let parts = if place.starts_with("MSR") { 2 } else { 3 };
+        place.split(' ').next()?.splitn(parts, '.').last()
     }));
     if lacking.is_empty() {
         let text = tail(messages.as_bytes(), QUOTED_BYTES);
@@ -62,11 +65,12 @@ mod tests {
         let lacks = "qemu: warning: host doesn't support requested feature:";
         let messages = format!(
             "{lacks} CPUID.01H:ECX.sse4.1 [bit 19]\n{lacks} CPUID.07H:EBX.avx2 [bit 5]\n\
+             {lacks} MSR(10AH).mds-no [bit 5]\n\
              qemu: Host doesn't support requested features\n"
         );
         assert_eq!(
             describe_refusal(&messages),
-            "KVM lacks the CPU features sse4.1, avx2"
+            "KVM lacks the CPU features sse4.1, avx2, mds-no"
         );
         assert_eq!(
             describe_refusal("busy\nfailed\n"),

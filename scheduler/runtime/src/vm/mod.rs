@@ -2,9 +2,10 @@
 //! microVMs gets a [`Vm`] from `Vms`. See `docs/design/85-microvms.md`.
 //!
 //! `hardware` has QEMU's options, `jail` starts it, and `monitor` controls it. `memory` and `blocks`
-//! find the written ranges. `kvm` tries the host's KVM. All methods block.
+//! find the written ranges. `kvm` tries the models of `cpu` on the host's KVM. All methods block.
 
 mod blocks;
+mod cpu;
 mod hardware;
 mod jail;
 mod kvm;
@@ -12,6 +13,7 @@ mod memory;
 mod monitor;
 mod vms;
 
+pub use cpu::CpuModel;
 pub use hardware::{Accelerator, Origin, Shape, VmOrder, find_programs};
 pub use kvm::find_kvm_defect;
 pub use memory::GuestMemory;
@@ -50,8 +52,10 @@ use std::path::PathBuf;
 pub enum Note {
     /// The daemon's description of it.
     Instance,
-    /// The stored machine since which its guest has not run.
+    /// Its last stored machine, and whether its guest has run since.
     SavedAs,
+    /// The result of the trial of write tracking that holds for its QEMU.
+    Proof,
     OomKills,
     DiskFailure,
 }
@@ -61,6 +65,7 @@ impl Note {
         record.stage.join(match self {
             Self::Instance => "instance",
             Self::SavedAs => "saved-as",
+            Self::Proof => "proof",
             Self::OomKills => "oom-kills",
             Self::DiskFailure => "disk-failure",
         })

@@ -87,6 +87,15 @@ impl Monitor {
         Ok(())
     }
 
+    /// Returns a version such as `10.0.13`. An adopted QEMU may be older than the installed QEMU.
+    pub fn read_version(&mut self) -> io::Result<String> {
+        let reply = self.run("query-version", json!({}))?;
+        match ["major", "minor", "micro"].map(|part| reply["qemu"][part].as_u64()) {
+            [Some(major), Some(minor), Some(micro)] => Ok(format!("{major}.{minor}.{micro}")),
+            _ => Err(io::Error::other("QEMU sent an invalid version")),
+        }
+    }
+
     /// Stops the guest's CPUs and clocks, and waits for the requests to its disk.
     pub fn stop(&mut self) -> io::Result<()> {
         self.run("stop", json!({})).map(drop)

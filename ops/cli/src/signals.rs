@@ -84,13 +84,10 @@ fn listen(kind: SignalKind) -> Result<Option<Signal>, Failure> {
 
 /// Asks the kernel whether this process ignores a signal.
 fn is_ignored(number: i32) -> bool {
-    let Ok(status) = std::fs::read_to_string("/proc/self/status") else {
-        return false;
-    };
-    let mask = status
-        .lines()
-        .find_map(|line| line.strip_prefix("SigIgn:"))
-        .and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok())
-        .unwrap_or(0);
-    (1..=64).contains(&number) && mask & (1 << (number - 1)) != 0
+    // SAFETY: zeros are a valid action, and without a new action the call only writes the old one.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(number, std::ptr::null(), &raw mut action) == 0
+            && action.sa_sigaction == libc::SIG_IGN
+    }
 }

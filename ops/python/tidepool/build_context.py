@@ -1,6 +1,6 @@
 """Packs the directory of a build, without the paths of its `.dockerignore`. `builds.py` calls it.
 
-The rules are BuildKit's, as in `scheduler/builder/src/patterns.rs`.
+The rules are BuildKit's, as in `scheduler/dockerfile/src/patterns.rs`.
 """
 
 import logging

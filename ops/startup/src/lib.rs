@@ -13,4 +13,5 @@ pub mod config_file;
 pub mod lifetime;
 pub mod manuals;
 pub mod seconds;
+#[cfg(target_os = "linux")]
 pub mod service_manager;

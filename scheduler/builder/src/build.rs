@@ -1,5 +1,6 @@
 //! One build, from its request to its recorded image.
 
+use tidepool_dockerfile::words::{Expander, set_variable};
 use tidepool_proto::api::{BuildBase, BuildEvent, BuildImage, BuildStep, ImageInfo};
 use tidepool_proto::tree::Kind;
 use tokio::sync::mpsc;
@@ -13,7 +14,6 @@ use crate::run::RunStep;
 use crate::selection::select_path;
 use crate::stage::{Builder, Events, Stage};
 use crate::store::BuildStore;
-use crate::words::{Expander, set_variable};
 
 /// Builds an image, and sends all events but the last. Ends early if their receiver is dropped.
 ///

@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 use serde_json::json;
+use tidepool_dockerfile::patterns::clean_path;
 use tidepool_proto::tree::Kind;
 
 use crate::archive::fetch_archive;
@@ -11,7 +12,7 @@ use crate::selection::Selected;
 use crate::stage::{Builder, Stage, describe_new_dir};
 use crate::store::{Layer, Origin};
 use crate::trees::Node;
-use crate::trees::paths::{Names, OpenTree, clean_path, show_path, split_path};
+use crate::trees::paths::{Names, OpenTree, show_path, split_path};
 
 pub(crate) struct CopySource {
     pub(crate) layer: Layer,

@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use tidepool_dockerfile::DockerfileError;
 use tidepool_fs::{CaptureError, SinkError, SourceError};
 use tidepool_proto::api::{ApiError, BuildEvent};
 use tidepool_proto::{ErrorKind, FormatError};
@@ -28,7 +29,7 @@ impl BuildError {
     }
 
     pub(crate) fn unsupported(feature: impl Display) -> Self {
-        Self::invalid(format!("Tidepool cannot build {feature}"))
+        DockerfileError::unsupported(feature).into()
     }
 
     pub fn cancelled() -> Self {
@@ -59,6 +60,15 @@ impl From<ApiError> for BuildError {
             error,
             step: None,
             exit_code: None,
+        }
+    }
+}
+
+impl From<DockerfileError> for BuildError {
+    fn from(e: DockerfileError) -> Self {
+        Self {
+            step: e.line,
+            ..Self::invalid(e.message)
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Builds images without a container engine. The daemon calls [`build_image`], and the command line
-//! [`pack_context`].
+//! Builds images without a container engine. The daemon calls [`build_image`].
 //!
 //! An [`Executor`] runs a command, whose changed files join the tree. All other steps edit trees in
 //! the store. `docs/design/72-builds.md` has the reasons.
@@ -9,17 +8,15 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `build` | one request, from its base to its recorded image |
-//! | `dockerfile` | the text of a Dockerfile, and the meaning of its instructions |
+//! | `dockerfile` | the steps for a Dockerfile's instructions |
 //! | `run`, `mounts`, `output`; `copy`, `archive` | the two large steps |
 //! | `stage` | the parts that all steps share, such as the cache |
 //! | `store`, `executor` | the interfaces to the daemon's images and containers |
-//! | `selection`, `context` | choosing files in a stored tree, and in the client's directory |
-//! | `words`, `substitution`, `patterns`, `mode` | quotes and variables, wildcards, `--chmod` |
+//! | `selection`, `mode` | choosing files in a stored tree; `--chmod` |
 //! | `trees`, `error` | reading and editing stored trees; errors |
 
 mod archive;
 mod build;
-mod context;
 mod copy;
 mod dockerfile;
 mod error;
@@ -28,21 +25,15 @@ mod mode;
 mod mounts;
 mod old_sandboxes;
 mod output;
-mod patterns;
 mod run;
 mod selection;
 mod stage;
 mod store;
-mod substitution;
 mod trees;
-mod words;
 
 pub use build::build_image;
-pub use context::pack_context;
-pub use dockerfile::plan::Plan;
 pub use error::BuildError;
 pub use executor::{Command, Download, Executor, Mount, MountSource, ONLY_ENTRY, Outcome, Stream};
-pub use mounts::MAX_SECRET_BYTES;
 pub use old_sandboxes::remove_abandoned_sandboxes;
 pub use store::{Base, BuildStore, Checkpoint, Layer, MakeTree, Origin};
 pub use trees::Trees;

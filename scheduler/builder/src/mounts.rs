@@ -4,6 +4,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use serde_json::{Value, json};
+use tidepool_dockerfile::limits::MAX_SECRET_BYTES;
+use tidepool_dockerfile::mount_flag::MountKind;
 use tidepool_fs::TreeKind;
 use tidepool_proto::api::BuildImage;
 use tidepool_proto::tree::Meta;
@@ -15,25 +17,6 @@ use crate::stage::Builder;
 use crate::store::{Layer, Origin};
 use crate::trees::Node;
 use crate::trees::paths::{show_path, split_path};
-
-pub const MAX_SECRET_BYTES: usize = 500 << 10;
-
-#[derive(Debug, Clone, Serialize)]
-pub(crate) enum MountKind {
-    Bind,
-    Cache {
-        id: String,
-    },
-    Tmpfs {
-        max_bytes: Option<u64>,
-    },
-    Secret {
-        id: String,
-        variable: Option<String>,
-    },
-    /// A here-document that begins with `#!`.
-    Script(String),
-}
 
 #[derive(Serialize)]
 pub(crate) struct MountStep {

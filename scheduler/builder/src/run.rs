@@ -1,6 +1,7 @@
 //! The step that runs a command, with its mounts. `build` and `dockerfile` call it.
 
 use serde_json::json;
+use tidepool_dockerfile::patterns::clean_path;
 use tidepool_fs::TreeKind;
 use tidepool_proto::api::BuildEvent;
 
@@ -12,7 +13,6 @@ use crate::stage::{Builder, Stage};
 use crate::store::{Layer, Origin};
 use crate::trees::accounts::find_account;
 use crate::trees::flatten::{flatten_changes, list_mount_points};
-use crate::trees::paths::clean_path;
 
 #[derive(Default)]
 pub(crate) struct RunStep {

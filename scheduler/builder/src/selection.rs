@@ -1,11 +1,11 @@
 //! Selects files in a tree, for `COPY`, `ADD` and bind mounts.
 
+use tidepool_dockerfile::patterns::{Pattern, Rules, Verdict, clean_path, has_wildcards};
 use tidepool_fs::ChunkSource;
 use tidepool_proto::tree::{Entry, Kind, Meta, TreeNode};
 
 use crate::error::{BuildError, Result};
-use crate::patterns::{Pattern, Rules, Verdict, has_wildcards};
-use crate::trees::paths::{Names, OpenTree, clean_path, split_path};
+use crate::trees::paths::{Names, OpenTree, split_path};
 use crate::trees::{Node, check_depth};
 
 /// A file or directory to copy.

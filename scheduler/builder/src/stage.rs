@@ -8,6 +8,8 @@ use std::fmt::Display;
 use std::path::Path;
 
 use serde_json::{Value, json};
+use tidepool_dockerfile::patterns::clean_path;
+use tidepool_dockerfile::words::{find_variable, set_variable};
 use tidepool_fs::capture::capture_tree;
 use tidepool_fs::{CaptureOptions, TreeKind};
 use tidepool_proto::api::{BuildEvent, BuildImage, ImageConfig};
@@ -18,9 +20,8 @@ use crate::error::{BuildError, Result};
 use crate::executor::Executor;
 use crate::store::{Base, BuildStore, Layer, Origin};
 use crate::trees::accounts::{Account, find_account};
-use crate::trees::paths::{OpenTree, clean_path, split_path};
+use crate::trees::paths::{OpenTree, split_path};
 use crate::trees::{Node, Trees};
-use crate::words::{find_variable, set_variable};
 
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The most characters of a step that its event quotes.

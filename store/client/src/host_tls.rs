@@ -14,6 +14,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use crate::identity::{ClientIdentity, Parsed};
 
 /// A connection fails if sent data stays unacknowledged for this long.
+#[cfg(target_os = "linux")]
 const ACK_TIMEOUT_MS: u32 = 8000;
 
 /// Configures the side that calls a host.
@@ -49,5 +50,7 @@ pub fn notice_lost_machine(stream: &impl AsFd) -> io::Result<()> {
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(2))?;
     sockopt::set_tcp_keepintvl(stream, Duration::from_secs(1))?;
     sockopt::set_tcp_keepcnt(stream, 5)?;
-    Ok(sockopt::set_tcp_user_timeout(stream, ACK_TIMEOUT_MS)?)
+    #[cfg(target_os = "linux")]
+    sockopt::set_tcp_user_timeout(stream, ACK_TIMEOUT_MS)?;
+    Ok(())
 }

@@ -189,7 +189,7 @@ async fn upload_context(
     let reader = pipe::Receiver::from_owned_fd(reader.into()).map_err(failed)?;
     let packing = tokio::task::spawn_blocking(move || {
         let writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
-        for path in tidepool_builder::pack_context(&dir, &ignore, writer)? {
+        for path in tidepool_dockerfile::pack_context(&dir, &ignore, writer)? {
             let cause = ".dockerignore makes an exception for it, and then excludes its directory";
             ui.warn(&format!("{path:?} is copied without its contents: {cause}"));
         }

@@ -6,7 +6,8 @@ use std::os::unix::ffi::OsStringExt;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use tidepool_builder::{MAX_SECRET_BYTES, Plan};
+use tidepool_dockerfile::limits::MAX_SECRET_BYTES;
+use tidepool_dockerfile::plan::Plan;
 use tidepool_image_registry::ImageReference;
 use tidepool_proto::api::{BuildImage, BuildSecret, RegistryCredentials};
 
@@ -112,9 +113,7 @@ pub(super) async fn find_logins(
     ui: Ui,
 ) -> BTreeMap<String, RegistryCredentials> {
     // The daemon reports a faulty Dockerfile.
-    let images = Plan::new(request)
-        .map(|plan| plan.images)
-        .unwrap_or_default();
+    let images = Plan::list_possible_images(request);
     let find_registry = |image: String| {
         Some((
             ImageReference::parse(&image).ok()?.registry().to_owned(),

@@ -102,6 +102,9 @@ async fn check_access(client: &Client) -> Result<(), Failure> {
 /// Returns the program that opens pages, unless this session has no screen.
 fn choose_browser() -> Option<String> {
     let read = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    if cfg!(target_os = "macos") && read("SSH_CONNECTION").is_none() {
+        return read("BROWSER").or_else(|| Some("open".to_owned()));
+    }
     let screen = read("DISPLAY").or_else(|| read("WAYLAND_DISPLAY"));
     read("BROWSER").or_else(|| screen.map(|_| "xdg-open".to_owned()))
 }

@@ -261,6 +261,7 @@ fn write_local(path: &Path, source: &FileInfo, mut input: impl Read) -> io::Resu
 fn open_pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     let (reader, writer) = rustix::pipe::pipe()?;
     // If the pipe cannot be enlarged, the copy is only slower.
+    #[cfg(target_os = "linux")]
     let _ = rustix::pipe::fcntl_setpipe_size(&writer, BUFFER_BYTES);
     Ok((reader, writer))
 }

@@ -1,36 +1,28 @@
 //! Carries out a Dockerfile: replaces its variables, and builds the stages that its target needs.
 //!
-//! `lines`, `flags` and `syntax` read the text. `plan`, `arguments` and `mount_flag` decide without
-//! IO. This file and `sources` turn instructions into steps.
+//! `tidepool_dockerfile` reads the text. This file and `sources` turn instructions into steps.
 
-mod arguments;
-mod flags;
-mod health_check;
-mod lines;
-mod mount_flag;
-pub(crate) mod plan;
 mod sources;
-mod syntax;
 
 use std::collections::BTreeMap;
 
+use tidepool_dockerfile::arguments::{declare_args, list_proxies};
+use tidepool_dockerfile::mount_flag::{MountKind, parse_mount};
+use tidepool_dockerfile::patterns::clean_path;
+use tidepool_dockerfile::plan::{Plan, Source, check_secret};
+use tidepool_dockerfile::syntax::{CopyText, Instruction, Line, Program, RunText, parse_trigger};
+use tidepool_dockerfile::words::{Expander, set_variable};
 use tidepool_proto::api::groups::HealthCheck;
 
-use self::arguments::{declare_args, list_proxies};
-use self::mount_flag::parse_mount;
-use self::plan::{Plan, Source, check_secret};
 use self::sources::gather_sources;
-use self::syntax::{CopyText, Instruction, Line, Program, RunText, parse_trigger};
 use crate::copy::{Placement, copy_files};
 use crate::error::{BuildError, Result};
 use crate::mode::Mode;
-use crate::mounts::{MountKind, MountStep};
+use crate::mounts::MountStep;
 use crate::run::RunStep;
 use crate::selection::select_followed;
 use crate::stage::{Builder, Stage};
 use crate::store::Layer;
-use crate::trees::paths::clean_path;
-use crate::words::{Expander, set_variable};
 
 /// A stage, with the parts that only a Dockerfile has.
 #[derive(Clone)]
@@ -212,33 +204,42 @@ impl Interpreter<'_, '_> {
         expander: &Expander<'_>,
     ) -> Result<()> {
         let events = self.builder.events;
-        let Some(mut mount) = parse_mount(text, expander)? else {
+        let Some(mount) = parse_mount(text, expander)? else {
             return events.warn("RUN --mount=type=ssh gets no agent; pass a key as a secret");
         };
-        if let MountKind::Secret { id, variable } = &mount.step.kind
+        if let MountKind::Secret { id, variable } = &mount.kind
             && !check_secret(self.builder.request, id, mount.is_required)?
         {
             step.args
                 .extend(variable.as_ref().map(|name| format!("{name}=")));
             return events.warn(format!("the optional secret {id} is not given"));
         }
-        let layer = match (&mount.step.kind, &mount.from) {
+        let layer = match (&mount.kind, &mount.from) {
             (MountKind::Bind | MountKind::Cache { .. }, Some(from)) => {
                 Some(self.load_source(from)?)
             }
             (MountKind::Bind, None) => Some(self.builder.load_own_context()?),
             _ => None,
         };
+        let mut files = None;
         if let Some(layer) = layer {
             let file = self
                 .builder
                 .read_layer(&layer, |tree| select_followed(tree, &mount.source))?;
-            mount.step.files = Some((layer, file));
+            files = Some((layer, file));
         }
-        if let Some(target) = &mut mount.step.target {
+        let mut target = mount.target;
+        if let Some(target) = &mut target {
             *target = clean_path(&self.builder.locate_path(stage, target)?);
         }
-        step.mounts.push(mount.step);
+        step.mounts.push(MountStep {
+            kind: mount.kind,
+            target,
+            is_writable: mount.is_writable,
+            mode: mount.mode,
+            owner: mount.owner,
+            files,
+        });
         Ok(())
     }
 

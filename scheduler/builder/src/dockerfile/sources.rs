@@ -1,20 +1,20 @@
 //! Gathers the files of a `COPY` or an `ADD`: from a tree, from URLs and from here-documents.
 
+use tidepool_dockerfile::arguments::list_proxies;
+use tidepool_dockerfile::lines::HereDocument;
+use tidepool_dockerfile::patterns::Rules;
+use tidepool_dockerfile::plan::check_url;
+use tidepool_dockerfile::syntax::CopyText;
+use tidepool_dockerfile::words::Expander;
 use tidepool_fs::TreeKind;
 
-use super::arguments::list_proxies;
-use super::lines::HereDocument;
-use super::plan::check_url;
-use super::syntax::CopyText;
 use crate::archive::describe_entry;
 use crate::copy::CopySource;
 use crate::error::{BuildError, Result};
 use crate::executor::{Download, ONLY_ENTRY};
-use crate::patterns::Rules;
 use crate::selection::{Selected, select_matches, select_path, select_with_parents};
 use crate::stage::Builder;
 use crate::store::Layer;
-use crate::words::Expander;
 
 /// `from` has the files of `--from`.
 pub(super) fn gather_sources(

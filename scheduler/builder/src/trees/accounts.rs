@@ -1,5 +1,6 @@
 //! Users and groups, from the `/etc/passwd` and `/etc/group` of a tree.
 
+use tidepool_dockerfile::limits::check_id;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::tree::Kind;
 
@@ -8,8 +9,6 @@ use super::paths::{OpenTree, split_path};
 use crate::error::{BuildError, Result};
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
-/// A sandbox has no higher ids.
-const MAX_ID: u32 = 65_535;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Account {
@@ -44,18 +43,9 @@ pub(crate) fn find_account(tree: &mut OpenTree<'_>, owner: &str) -> Result<Accou
     Ok(Account { uid, gid, home })
 }
 
-pub(crate) fn check_id(id: u32, kind: &str) -> Result<u32> {
-    if id > MAX_ID {
-        return Err(BuildError::unsupported(format!(
-            "for the {kind} {id}: a sandbox's user namespace has ids up to {MAX_ID}; choose a lower one"
-        )));
-    }
-    Ok(id)
-}
-
 fn parse_id(text: &str, kind: &str) -> Result<u32> {
     match text.parse() {
-        Ok(id) => check_id(id, kind),
+        Ok(id) => Ok(check_id(id, kind)?),
         Err(_) => Err(BuildError::new(
             ErrorKind::NotFound,
             format!("the image has no {kind} {text:?}"),

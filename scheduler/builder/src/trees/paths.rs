@@ -19,19 +19,6 @@ pub(crate) fn split_path(path: &[u8]) -> Names {
     names.map(<[u8]>::to_vec).collect()
 }
 
-/// Makes a path absolute, and removes `.` and `..` without looking at links.
-pub(crate) fn clean_path(path: &str) -> String {
-    let mut names = Vec::new();
-    for name in path.split('/') {
-        match name {
-            "" | "." => {}
-            ".." => names.truncate(names.len().saturating_sub(1)),
-            name => names.push(name),
-        }
-    }
-    format!("/{}", names.join("/"))
-}
-
 pub(crate) fn show_path(names: &[Vec<u8>]) -> String {
     format!("/{}", String::from_utf8_lossy(&names.join(&b'/')))
 }

@@ -2,7 +2,9 @@
 
 mod harness;
 
-use tidepool_builder::{MountSource, Plan, pack_context};
+use tidepool_builder::MountSource;
+use tidepool_dockerfile::pack_context;
+use tidepool_dockerfile::plan::Plan;
 use tidepool_proto::api::BuildSecret;
 
 use self::harness::{Project, describe_request};
@@ -26,6 +28,17 @@ fn plan_has_only_the_stages_and_images_that_the_target_reads() {
     assert_eq!(Vec::from_iter(plan.stages), [0, 2]);
     assert_eq!(Vec::from_iter(plan.images), ["example.test/lib", "tools:2"]);
     assert_eq!(plan.warnings, ["no ARG uses the argument TYPO"]);
+}
+
+#[test]
+fn client_finds_the_images_of_a_host_with_another_cpu() {
+    for platform in ["linux/amd64", "linux/arm64"] {
+        let request = describe_request(&format!("FROM --platform={platform} base"));
+        assert_eq!(
+            Vec::from_iter(Plan::list_possible_images(&request)),
+            ["base"]
+        );
+    }
 }
 
 #[test]

@@ -5,10 +5,22 @@ use std::path::Path;
 
 use regex_automata::meta::Regex;
 
-use crate::error::{BuildError, Result};
-use crate::trees::paths::clean_path;
+use crate::error::{DockerfileError, Result};
 
-pub(crate) fn has_wildcards(text: &str) -> bool {
+/// Makes a path absolute, and removes `.` and `..` without looking at links.
+pub fn clean_path(path: &str) -> String {
+    let mut names = Vec::new();
+    for name in path.split('/') {
+        match name {
+            "" | "." => {}
+            ".." => names.truncate(names.len().saturating_sub(1)),
+            name => names.push(name),
+        }
+    }
+    format!("/{}", names.join("/"))
+}
+
+pub fn has_wildcards(text: &str) -> bool {
     text.contains(['*', '?', '['])
 }
 
@@ -18,15 +30,15 @@ pub(crate) fn quote_char(c: char) -> String {
 }
 
 pub(crate) fn compile_expression(expression: &str, pattern: &str) -> Result<Regex> {
-    let refuse = |_| BuildError::invalid(format!("{pattern:.200} is no valid pattern"));
+    let refuse = |_| DockerfileError::invalid(format!("{pattern:.200} is no valid pattern"));
     Regex::new(&format!("(?s){expression}")).map_err(refuse)
 }
 
-pub(crate) struct Pattern(Regex);
+pub struct Pattern(Regex);
 
 impl Pattern {
     /// Compiles a pattern for one name, in which `**` means no more than `*`.
-    pub(crate) fn for_name(pattern: &str) -> Result<Self> {
+    pub fn for_name(pattern: &str) -> Result<Self> {
         Self::compile(pattern, false)
     }
 
@@ -60,24 +72,24 @@ impl Pattern {
         compile_expression(&format!("^{out}$"), pattern).map(Self)
     }
 
-    pub(crate) fn is_match(&self, path: &[u8]) -> bool {
+    pub fn is_match(&self, path: &[u8]) -> bool {
         self.0.is_match(&*String::from_utf8_lossy(path))
     }
 }
 
 /// Patterns for relative paths. One that begins with `!` is an exception to those before it.
-pub(crate) struct Rules(Vec<(Pattern, bool)>);
+pub struct Rules(Vec<(Pattern, bool)>);
 
 /// The result of [`Rules`] for a path. The default is that of the root.
 #[derive(Default)]
-pub(crate) struct Verdict {
-    pub(crate) is_match: bool,
+pub struct Verdict {
+    pub is_match: bool,
     /// The rules that also hold for everything below the path.
     inherited: Vec<usize>,
 }
 
 impl Rules {
-    pub(crate) fn new<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Result<Self> {
+    pub fn new<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Result<Self> {
         let mut rules = Vec::new();
         for text in patterns.into_iter().map(str::trim) {
             let pattern = text.strip_prefix('!').unwrap_or(text).trim();
@@ -93,7 +105,7 @@ impl Rules {
         Ok(Self(rules))
     }
 
-    pub(crate) fn has_exceptions(&self) -> bool {
+    pub fn has_exceptions(&self) -> bool {
         self.0.iter().any(|(_, is_exception)| *is_exception)
     }
 
@@ -106,7 +118,7 @@ impl Rules {
     }
 
     /// As in BuildKit, a directory passes on only the rules that have changed a verdict.
-    pub(crate) fn judge_path(&self, path: &[u8], of_parent: &Verdict) -> Verdict {
+    pub fn judge_path(&self, path: &[u8], of_parent: &Verdict) -> Verdict {
         let mut verdict = Verdict::default();
         for (index, (pattern, is_exception)) in self.0.iter().enumerate() {
             let could_change = *is_exception == verdict.is_match;

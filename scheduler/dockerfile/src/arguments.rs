@@ -13,14 +13,14 @@ const PROXY_ARGS: [&str; 5] = [
     "ALL_PROXY",
     "NO_PROXY",
 ];
-pub(super) const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") {
+pub(crate) const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") {
     "arm64"
 } else {
     "amd64"
 };
 
 /// Gives each argument the value of the request, or else its default, or else the global one.
-pub(super) fn declare_args(
+pub fn declare_args(
     request: &BuildImage,
     declared: &[(String, Option<String>)],
     expander: &Expander<'_>,
@@ -47,7 +47,11 @@ pub(super) fn declare_args(
     Ok(args)
 }
 
-pub(super) fn list_predefined_args(request: &BuildImage, target: Option<&str>) -> Vec<String> {
+pub(crate) fn list_predefined_args(
+    request: &BuildImage,
+    target: Option<&str>,
+    architecture: &str,
+) -> Vec<String> {
     let assign = |name: String, value: &str| {
         format!(
             "{name}={}",
@@ -55,12 +59,12 @@ pub(super) fn list_predefined_args(request: &BuildImage, target: Option<&str>) -
         )
     };
     let mut args = vec![assign("TARGETSTAGE".into(), target.unwrap_or("default"))];
-    let platform = format!("linux/{ARCHITECTURE}");
+    let platform = format!("linux/{architecture}");
     let parts = [
         ("PLATFORM", platform.as_str()),
         ("OS", "linux"),
         ("OSVERSION", ""),
-        ("ARCH", ARCHITECTURE),
+        ("ARCH", architecture),
         ("VARIANT", ""),
     ];
     for side in ["BUILD", "TARGET"] {
@@ -69,12 +73,12 @@ pub(super) fn list_predefined_args(request: &BuildImage, target: Option<&str>) -
     args
 }
 
-pub(super) fn is_proxy_arg(name: &str) -> bool {
+pub(crate) fn is_proxy_arg(name: &str) -> bool {
     PROXY_ARGS.contains(&name.to_ascii_uppercase().as_str())
 }
 
 /// Returns each proxy of the request in upper and in lower case.
-pub(super) fn list_proxies(request: &BuildImage) -> Vec<String> {
+pub fn list_proxies(request: &BuildImage) -> Vec<String> {
     let mut proxies = Vec::new();
     for name in PROXY_ARGS {
         let given = request

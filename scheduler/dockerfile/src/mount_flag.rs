@@ -1,23 +1,45 @@
 //! The meaning of a `RUN --mount`.
 
-use super::flags::{Flags, split_assignment};
-use crate::error::{BuildError, Result};
-use crate::mounts::{MountKind, MountStep};
-use crate::trees::accounts::check_id;
-use crate::trees::paths::clean_path;
+use serde::Serialize;
+
+use crate::error::{DockerfileError, Result};
+use crate::flags::{Flags, split_assignment};
+use crate::limits::check_id;
+use crate::patterns::clean_path;
 use crate::words::Expander;
 
-pub(super) struct MountFlag {
-    /// Without its files, and with its target as written.
-    pub(super) step: MountStep,
+#[derive(Debug, Clone, Serialize)]
+pub enum MountKind {
+    Bind,
+    Cache {
+        id: String,
+    },
+    Tmpfs {
+        max_bytes: Option<u64>,
+    },
+    Secret {
+        id: String,
+        variable: Option<String>,
+    },
+    /// A here-document that begins with `#!`.
+    Script(String),
+}
+
+pub struct MountFlag {
+    pub kind: MountKind,
+    /// As it is written. A secret may be only a variable.
+    pub target: Option<String>,
+    pub is_writable: bool,
+    pub mode: u32,
+    pub owner: (u32, u32),
     /// A stage or an image. Default: the context for a bind mount.
-    pub(super) from: Option<String>,
-    pub(super) source: String,
-    pub(super) is_required: bool,
+    pub from: Option<String>,
+    pub source: String,
+    pub is_required: bool,
 }
 
 /// Splits a mount into its fields, each under its main name.
-pub(super) fn split_fields(text: &str) -> Flags {
+pub(crate) fn split_fields(text: &str) -> Flags {
     let mut is_quoted = false;
     let fields = text.split(|c| {
         is_quoted ^= c == '"';
@@ -39,7 +61,7 @@ pub(super) fn split_fields(text: &str) -> Flags {
 }
 
 /// Returns nothing for an optional SSH agent, which no build has.
-pub(super) fn parse_mount(text: &str, expander: &Expander<'_>) -> Result<Option<MountFlag>> {
+pub fn parse_mount(text: &str, expander: &Expander<'_>) -> Result<Option<MountFlag>> {
     let mut fields = split_fields(text);
     for value in fields.0.iter_mut().filter_map(|(_, value)| value.as_mut()) {
         *value = expander.expand_word(value)?;
@@ -55,7 +77,7 @@ pub(super) fn parse_mount(text: &str, expander: &Expander<'_>) -> Result<Option<
     let (kind, is_writable) = match (name.as_str(), &target) {
         ("ssh", _) if is_required => {
             let feature = "RUN --mount=type=ssh; pass a key with --mount=type=secret";
-            return Err(BuildError::unsupported(feature));
+            return Err(DockerfileError::unsupported(feature));
         }
         ("ssh", _) => return Ok(None),
         ("secret", _) => (
@@ -63,7 +85,7 @@ pub(super) fn parse_mount(text: &str, expander: &Expander<'_>) -> Result<Option<
             false,
         ),
         ("bind" | "cache" | "tmpfs", None) => {
-            return Err(BuildError::invalid(format!(
+            return Err(DockerfileError::invalid(format!(
                 "--mount={text} needs a target"
             )));
         }
@@ -81,7 +103,11 @@ pub(super) fn parse_mount(text: &str, expander: &Expander<'_>) -> Result<Option<
                 .transpose()?;
             (MountKind::Tmpfs { max_bytes }, is_writable.unwrap_or(true))
         }
-        _ => return Err(BuildError::unsupported(format!("RUN --mount=type={name}"))),
+        _ => {
+            return Err(DockerfileError::unsupported(format!(
+                "RUN --mount=type={name}"
+            )));
+        }
     };
     let (mode, owner) = match kind {
         MountKind::Secret { .. } => read_access(&mut fields, 0o400)?,
@@ -90,14 +116,11 @@ pub(super) fn parse_mount(text: &str, expander: &Expander<'_>) -> Result<Option<
     };
     fields.finish(&format!("--mount=type={name}"))?;
     Ok(Some(MountFlag {
-        step: MountStep {
-            kind,
-            target,
-            is_writable,
-            mode,
-            owner,
-            files: None,
-        },
+        kind,
+        target,
+        is_writable,
+        mode,
+        owner,
         from,
         source: source.unwrap_or_default(),
         is_required,
@@ -111,7 +134,7 @@ fn read_secret(
 ) -> Result<MountKind> {
     let last_name = |path: &str| path.rsplit('/').next().unwrap_or(path).to_owned();
     let id = id.or_else(|| target.as_deref().map(last_name));
-    let id = id.ok_or_else(|| BuildError::invalid("a secret needs an id or a target"))?;
+    let id = id.ok_or_else(|| DockerfileError::invalid("a secret needs an id or a target"))?;
     let variable = fields.take("env")?;
     if variable.is_none() && target.is_none() {
         *target = Some(format!("/run/secrets/{}", last_name(&id)));
@@ -123,7 +146,7 @@ fn read_secret(
 fn check_sharing(sharing: Option<String>) -> Result<()> {
     match sharing.map(|text| text.to_lowercase()).as_deref() {
         None | Some("shared" | "private" | "locked") => Ok(()),
-        Some(other) => Err(BuildError::invalid(format!(
+        Some(other) => Err(DockerfileError::invalid(format!(
             "sharing is shared, private or locked, not {other:?}"
         ))),
     }
@@ -133,7 +156,7 @@ fn check_sharing(sharing: Option<String>) -> Result<()> {
 fn read_access(fields: &mut Flags, default_mode: u32) -> Result<(u32, (u32, u32))> {
     let mut read_number = |name, radix, default| match fields.take(name)? {
         Some(text) => u32::from_str_radix(&text, radix)
-            .map_err(|_| BuildError::invalid(format!("{name}={text} is no number"))),
+            .map_err(|_| DockerfileError::invalid(format!("{name}={text} is no number"))),
         None => Ok(default),
     };
     let uid = check_id(read_number("uid", 10, 0)?, "user")?;
@@ -150,7 +173,7 @@ fn parse_size(text: &str) -> Result<u64> {
         .position(|known| *known == unit);
     match (number.trim().parse::<f64>(), power) {
         (Ok(number @ 0.0..), Some(power)) => Ok((number * 1024_f64.powi(power as i32)) as u64),
-        _ => Err(BuildError::invalid(format!(
+        _ => Err(DockerfileError::invalid(format!(
             "size={text} is no size, such as 64m"
         ))),
     }

@@ -2,16 +2,16 @@
 
 use tidepool_proto::api::groups::HealthCheck;
 
-use super::flags::Flags;
-use crate::error::{BuildError, Result};
+use crate::error::{DockerfileError, Result};
+use crate::flags::Flags;
 
 /// Returns a check without its command. A zero stands for the default, as in Docker.
-pub(super) fn take_schedule(flags: &mut Flags) -> Result<HealthCheck> {
+pub(crate) fn take_schedule(flags: &mut Flags) -> Result<HealthCheck> {
     let mut take_millis = |name: &str| -> Result<Option<u64>> {
         let Some(text) = flags.take(name)? else {
             return Ok(None);
         };
-        let faulty = |_| BuildError::invalid(format!("--{name}={text:.40} is no duration"));
+        let faulty = |_| DockerfileError::invalid(format!("--{name}={text:.40} is no duration"));
         let time = humantime::parse_duration(&text).map_err(faulty)?;
         Ok(u64::try_from(time.as_millis()).ok().filter(|ms| *ms > 0))
     };
@@ -23,7 +23,7 @@ pub(super) fn take_schedule(flags: &mut Flags) -> Result<HealthCheck> {
         ..HealthCheck::default()
     };
     if let Some(text) = flags.take("retries")? {
-        let faulty = |_| BuildError::invalid(format!("--retries={text:.40} is no count"));
+        let faulty = |_| DockerfileError::invalid(format!("--retries={text:.40} is no count"));
         check.retries = Some(text.parse::<u32>().map_err(faulty)?).filter(|count| *count > 0);
     }
     Ok(check)

@@ -3,7 +3,7 @@
 use std::iter::Peekable;
 use std::str::Chars;
 
-use crate::error::{BuildError, Result};
+use crate::error::{DockerfileError, Result};
 use crate::substitution::{check_length, replace_matches, trim_match};
 
 const MAX_NESTING: usize = 32;
@@ -22,25 +22,25 @@ enum Quoting {
     Text,
 }
 
-pub(crate) struct Expander<'a> {
-    pub(crate) escape: char,
+pub struct Expander<'a> {
+    pub escape: char,
     /// `KEY=VALUE`. The last one with a name counts.
-    pub(crate) variables: &'a [String],
+    pub variables: &'a [String],
 }
 
 impl Expander<'_> {
     /// Removes quotes and escapes, and replaces variables.
-    pub(crate) fn expand_word(&self, text: &str) -> Result<String> {
+    pub fn expand_word(&self, text: &str) -> Result<String> {
         self.read(&mut text.chars().peekable(), Quoting::Unquoted, None, 0)
     }
 
     /// Expands the value of a flag. An empty result counts as none.
-    pub(crate) fn expand_option(&self, text: Option<&str>) -> Result<Option<String>> {
+    pub fn expand_option(&self, text: Option<&str>) -> Result<Option<String>> {
         Ok(Some(self.expand_word(text.unwrap_or_default())?).filter(|word| !word.is_empty()))
     }
 
     /// Removes the backslashes of a here-document, and replaces its variables.
-    pub(crate) fn expand_document(&self, text: &str) -> Result<String> {
+    pub fn expand_document(&self, text: &str) -> Result<String> {
         let expander = Expander {
             escape: '\\',
             ..*self
@@ -49,7 +49,7 @@ impl Expander<'_> {
     }
 
     /// Replaces variables, and leaves quotes as they are.
-    pub(crate) fn expand_text(&self, text: &str) -> Result<String> {
+    pub fn expand_text(&self, text: &str) -> Result<String> {
         self.read(&mut text.chars().peekable(), Quoting::Text, None, 0)
     }
 
@@ -102,7 +102,7 @@ impl Expander<'_> {
         depth: usize,
     ) -> Result<String> {
         if depth > MAX_NESTING {
-            return Err(BuildError::invalid("variables are nested too deeply"));
+            return Err(DockerfileError::invalid("variables are nested too deeply"));
         }
         let has_braces = input.next_if_eq(&'{').is_some();
         let name = read_name(input, quoting != Quoting::Text);
@@ -138,8 +138,10 @@ impl Expander<'_> {
             ('-' | '?', Some(value)) => Ok(value.to_owned()),
             ('-', None) | ('+', Some(_)) => Ok(word),
             ('+', None) => Ok(String::new()),
-            ('?', None) => Err(BuildError::invalid(format!("{name} is not set: {word}"))),
-            _ => Err(BuildError::unsupported(format!(
+            ('?', None) => Err(DockerfileError::invalid(format!(
+                "{name} is not set: {word}"
+            ))),
+            _ => Err(DockerfileError::unsupported(format!(
                 "the substitution ${{{name}{operator}...}}"
             ))),
         }
@@ -156,18 +158,18 @@ fn read_name(input: &mut Input<'_>, as_shell: bool) -> String {
     std::iter::from_fn(|| input.next_if(is_in_name)).collect()
 }
 
-fn describe_unclosed(end: char) -> BuildError {
-    BuildError::invalid(format!("a closing {end} is missing"))
+fn describe_unclosed(end: char) -> DockerfileError {
+    DockerfileError::invalid(format!("a closing {end} is missing"))
 }
 
-pub(crate) fn find_variable<'v>(variables: &'v [String], name: &str) -> Option<&'v str> {
+pub fn find_variable<'v>(variables: &'v [String], name: &str) -> Option<&'v str> {
     let find_value = |variable: &'v String| variable.strip_prefix(name)?.strip_prefix('=');
     variables.iter().rev().find_map(find_value)
 }
 
-pub(crate) fn set_variable(variables: &mut Vec<String>, name: &str, value: &str) -> Result<()> {
+pub fn set_variable(variables: &mut Vec<String>, name: &str, value: &str) -> Result<()> {
     if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
-        return Err(BuildError::invalid(format!(
+        return Err(DockerfileError::invalid(format!(
             "{name:?} cannot be a variable"
         )));
     }

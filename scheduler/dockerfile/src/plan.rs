@@ -5,19 +5,19 @@ use std::collections::BTreeSet;
 
 use tidepool_proto::api::BuildImage;
 
-use super::arguments::{ARCHITECTURE, declare_args, is_proxy_arg, list_predefined_args};
-use super::mount_flag::{parse_mount, split_fields};
-use super::syntax::{Dockerfile, Instruction, Line, parse_text};
-use crate::error::{BuildError, Result};
-use crate::mounts::MountKind;
+use crate::arguments::{ARCHITECTURE, declare_args, is_proxy_arg, list_predefined_args};
+use crate::error::{DockerfileError, Result};
+use crate::mount_flag::{MountKind, parse_mount, split_fields};
+use crate::syntax::{Dockerfile, Instruction, Line, parse_text};
 use crate::words::Expander;
 
 /// The parts of a Dockerfile that its target needs.
 pub struct Plan {
-    pub(super) file: Dockerfile,
+    pub file: Dockerfile,
+    architecture: &'static str,
     /// `NAME=VALUE` for the `ARG`s before the first stage.
-    pub(super) globals: Vec<String>,
-    pub(super) target: usize,
+    pub globals: Vec<String>,
+    pub target: usize,
     /// They count from 0.
     pub stages: BTreeSet<usize>,
     pub images: BTreeSet<String>,
@@ -25,21 +25,37 @@ pub struct Plan {
 }
 
 /// The meaning of a name in `FROM` or `--from`.
-pub(super) enum Source {
+pub enum Source {
     Stage(usize),
     Image(String),
 }
 
 impl Plan {
+    /// Plans a build on this machine.
     pub fn new(request: &BuildImage) -> Result<Self> {
+        Self::for_architecture(request, ARCHITECTURE)
+    }
+
+    /// Lists the images that the build reads on any host. A client's own CPU says nothing of that.
+    pub fn list_possible_images(request: &BuildImage) -> BTreeSet<String> {
+        let plans = ["amd64", "arm64"].map(|name| Self::for_architecture(request, name));
+        plans
+            .into_iter()
+            .flatten()
+            .flat_map(|plan| plan.images)
+            .collect()
+    }
+
+    fn for_architecture(request: &BuildImage, architecture: &'static str) -> Result<Self> {
         let file = parse_text(&request.dockerfile)?;
         let target = match request.target.as_deref() {
             None | Some("") => file.stages.len() - 1,
             Some(name) => file.find_stage(name, file.stages.len()).ok_or_else(|| {
-                BuildError::invalid(format!("the Dockerfile has no stage called {name:?}"))
+                DockerfileError::invalid(format!("the Dockerfile has no stage called {name:?}"))
             })?,
         };
-        let mut globals = list_predefined_args(request, file.stages[target].name.as_deref());
+        let mut globals =
+            list_predefined_args(request, file.stages[target].name.as_deref(), architecture);
         for line in &file.globals {
             if let Instruction::Arg(args) = &line.instruction {
                 let expander = Expander {
@@ -53,6 +69,7 @@ impl Plan {
         let mut plan = Self {
             warnings: list_unused_args(request, &file),
             file,
+            architecture,
             globals,
             target,
             stages: BTreeSet::new(),
@@ -79,15 +96,15 @@ impl Plan {
     }
 
     /// Returns the name in the `FROM` of a stage, and its meaning.
-    pub(super) fn find_base(&self, index: usize) -> Result<(String, Source)> {
+    pub fn find_base(&self, index: usize) -> Result<(String, Source)> {
         let stage = &self.file.stages[index];
         if let Some(platform) = &stage.platform {
-            check_platform(&self.expander().expand_word(platform)?)?;
+            check_platform(&self.expander().expand_word(platform)?, self.architecture)?;
         }
         let name = self.expander().expand_word(&stage.image)?;
         if name.is_empty() {
             let text = format!("the base {} is empty; set it with --build-arg", stage.image);
-            return Err(BuildError::invalid(text));
+            return Err(DockerfileError::invalid(text));
         }
         let parent = self.file.find_stage(&name, index);
         Ok((
@@ -97,7 +114,7 @@ impl Plan {
     }
 
     /// Finds a stage by its name or number, or else an image.
-    pub(super) fn find_source(&self, from: &str) -> Result<Source> {
+    pub fn find_source(&self, from: &str) -> Result<Source> {
         let count = self.file.stages.len();
         match from
             .parse()
@@ -105,7 +122,9 @@ impl Plan {
             .or_else(|| self.file.find_stage(from, count))
         {
             Some(index) if index < count => Ok(Source::Stage(index)),
-            Some(index) => Err(BuildError::invalid(format!("there is no stage {index}"))),
+            Some(index) => Err(DockerfileError::invalid(format!(
+                "there is no stage {index}"
+            ))),
             None => Ok(Source::Image(from.into())),
         }
     }
@@ -133,7 +152,7 @@ impl Plan {
     fn check_line(&self, request: &BuildImage, line: &Line) -> Result<Vec<Source>> {
         let mut names = Vec::new();
         match &line.instruction {
-            Instruction::Refused(feature) => return Err(BuildError::unsupported(feature)),
+            Instruction::Refused(feature) => return Err(DockerfileError::unsupported(feature)),
             Instruction::Copy(copy) => {
                 for pattern in copy.patterns.iter().filter(|text| !text.contains('$')) {
                     check_url(request, pattern, copy.is_add)?;
@@ -145,7 +164,7 @@ impl Plan {
                     names.extend(split_fields(text).take("from")?);
                     if !text.contains('$')
                         && let Some(mount) = parse_mount(text, &self.expander())?
-                        && let MountKind::Secret { id, .. } = &mount.step.kind
+                        && let MountKind::Secret { id, .. } = &mount.kind
                     {
                         check_secret(request, id, mount.is_required)?;
                     }
@@ -159,17 +178,17 @@ impl Plan {
 }
 
 /// Returns whether the request has a secret.
-pub(super) fn check_secret(request: &BuildImage, id: &str, is_required: bool) -> Result<bool> {
+pub fn check_secret(request: &BuildImage, id: &str, is_required: bool) -> Result<bool> {
     let is_given = request.secrets.contains_key(id);
     if is_required && !is_given {
         let text = format!("the secret {id} is required; pass it with --secret id={id},src=FILE");
-        return Err(BuildError::invalid(text));
+        return Err(DockerfileError::invalid(text));
     }
     Ok(is_given)
 }
 
 /// Returns whether a source of `COPY` or `ADD` is to be downloaded.
-pub(super) fn check_url(request: &BuildImage, source: &str, is_add: bool) -> Result<bool> {
+pub fn check_url(request: &BuildImage, source: &str, is_add: bool) -> Result<bool> {
     let is_http = source.starts_with("http://") || source.starts_with("https://");
     let path = source.split(['#', '?']).next().unwrap_or(source);
     let is_git = ["git@", "git://", "ssh://"]
@@ -177,24 +196,25 @@ pub(super) fn check_url(request: &BuildImage, source: &str, is_add: bool) -> Res
         .any(|start| source.starts_with(start));
     if is_git || is_http && path.ends_with(".git") {
         let feature = "ADD of a Git repository; clone it in a RUN instead";
-        return Err(BuildError::unsupported(feature));
+        return Err(DockerfileError::unsupported(feature));
     }
     if is_http && !is_add {
-        return Err(BuildError::invalid("COPY takes no URL; use ADD"));
+        return Err(DockerfileError::invalid("COPY takes no URL; use ADD"));
     }
     if is_http && !request.network {
-        return Err(BuildError::invalid("ADD from a URL needs --network"));
+        return Err(DockerfileError::invalid("ADD from a URL needs --network"));
     }
     Ok(is_http)
 }
 
-fn check_platform(platform: &str) -> Result<()> {
+fn check_platform(platform: &str, architecture: &str) -> Result<()> {
     let usual = platform.to_lowercase().replace("aarch64", "arm64");
     let usual = usual.replace("x86_64", "amd64").replace("x86-64", "amd64");
     match usual.split('/').collect::<Vec<_>>()[..] {
-        ["linux" | ARCHITECTURE] | ["linux", ARCHITECTURE, ..] => Ok(()),
-        _ => Err(BuildError::unsupported(format!(
-            "for {platform} on linux/{ARCHITECTURE}"
+        ["linux"] => Ok(()),
+        [name] | ["linux", name, ..] if name == architecture => Ok(()),
+        _ => Err(DockerfileError::unsupported(format!(
+            "for {platform} on linux/{architecture}"
         ))),
     }
 }

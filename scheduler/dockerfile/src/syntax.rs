@@ -2,40 +2,40 @@
 
 use tidepool_proto::api::groups::HealthCheck;
 
-use super::flags::{Flags, split_assignment};
-use super::health_check::take_schedule;
-use super::lines::{HereDocument, LogicalLine, find_escape, split_lines};
-use crate::error::{BuildError, Result};
+use crate::error::{DockerfileError, Result};
+use crate::flags::{Flags, split_assignment};
+use crate::health_check::take_schedule;
+use crate::lines::{HereDocument, LogicalLine, find_escape, split_lines};
 use crate::words::split_words;
 
 const MAX_STAGES: usize = 200;
 const MAX_MOUNTS: usize = 64;
 
-pub(super) struct Dockerfile {
-    pub(super) escape: char,
+pub struct Dockerfile {
+    pub escape: char,
     /// The `ARG`s before the first stage.
-    pub(super) globals: Vec<Line>,
-    pub(super) stages: Vec<StageText>,
+    pub globals: Vec<Line>,
+    pub stages: Vec<StageText>,
 }
 
-pub(super) struct StageText {
-    pub(super) number: u32,
-    pub(super) image: String,
-    pub(super) platform: Option<String>,
+pub struct StageText {
+    pub number: u32,
+    pub image: String,
+    pub platform: Option<String>,
     /// In lower case.
-    pub(super) name: Option<String>,
-    pub(super) lines: Vec<Line>,
+    pub name: Option<String>,
+    pub lines: Vec<Line>,
 }
 
-pub(super) struct Line {
-    pub(super) number: u32,
-    pub(super) text: String,
-    pub(super) instruction: Instruction,
+pub struct Line {
+    pub number: u32,
+    pub text: String,
+    pub instruction: Instruction,
     /// A client has replaced bytes of it that were not UTF-8.
-    pub(super) has_lost_bytes: bool,
+    pub has_lost_bytes: bool,
 }
 
-pub(super) enum Instruction {
+pub enum Instruction {
     Arg(Vec<(String, Option<String>)>),
     Env(Vec<(String, String)>),
     Label(Vec<(String, String)>),
@@ -55,7 +55,7 @@ pub(super) enum Instruction {
     WithoutEffect,
 }
 
-pub(super) enum Program {
+pub enum Program {
     Argv(Vec<String>),
     /// For the stage's shell.
     Script(String),
@@ -66,28 +66,28 @@ pub(super) enum Program {
     },
 }
 
-pub(super) struct RunText {
-    pub(super) program: Program,
-    pub(super) mounts: Vec<String>,
-    pub(super) is_offline: bool,
+pub struct RunText {
+    pub program: Program,
+    pub mounts: Vec<String>,
+    pub is_offline: bool,
 }
 
 #[derive(Default)]
-pub(super) struct CopyText {
-    pub(super) patterns: Vec<String>,
-    pub(super) documents: Vec<HereDocument>,
-    pub(super) target: String,
-    pub(super) from: Option<String>,
-    pub(super) owner: Option<String>,
-    pub(super) mode: Option<String>,
-    pub(super) excluded: Vec<String>,
-    pub(super) keeps_parents: bool,
-    pub(super) checksum: Option<String>,
-    pub(super) unpacks: Option<bool>,
-    pub(super) is_add: bool,
+pub struct CopyText {
+    pub patterns: Vec<String>,
+    pub documents: Vec<HereDocument>,
+    pub target: String,
+    pub from: Option<String>,
+    pub owner: Option<String>,
+    pub mode: Option<String>,
+    pub excluded: Vec<String>,
+    pub keeps_parents: bool,
+    pub checksum: Option<String>,
+    pub unpacks: Option<bool>,
+    pub is_add: bool,
 }
 
-pub(super) fn parse_text(text: &str) -> Result<Dockerfile> {
+pub(crate) fn parse_text(text: &str) -> Result<Dockerfile> {
     let text = text.trim_start_matches('\u{feff}');
     let mut file = Dockerfile {
         escape: find_escape(text)?,
@@ -99,16 +99,16 @@ pub(super) fn parse_text(text: &str) -> Result<Dockerfile> {
         file.add_line(line).map_err(|e| e.at_line(number))?;
     }
     if file.stages.is_empty() {
-        return Err(BuildError::invalid("the Dockerfile has no FROM"));
+        return Err(DockerfileError::invalid("the Dockerfile has no FROM"));
     }
     Ok(file)
 }
 
 /// Reads an `ONBUILD` instruction of the base in this line.
-pub(super) fn parse_trigger(text: &str, number: u32) -> Result<Line> {
+pub fn parse_trigger(text: &str, number: u32) -> Result<Line> {
     match <[LogicalLine; 1]>::try_from(split_lines(text, '\\')?) {
         Ok([line]) => parse_line(LogicalLine { number, ..line }, '\\'),
-        Err(_) => Err(BuildError::invalid(format!(
+        Err(_) => Err(DockerfileError::invalid(format!(
             "ONBUILD {text:.200} is not one instruction"
         ))),
     }
@@ -124,21 +124,23 @@ impl Dockerfile {
         match (self.stages.last_mut(), &line.instruction) {
             (Some(stage), _) => stage.lines.push(line),
             (None, Instruction::Arg(_)) => self.globals.push(line),
-            (None, _) => return Err(BuildError::invalid("only ARG may come before FROM")),
+            (None, _) => return Err(DockerfileError::invalid("only ARG may come before FROM")),
         }
         Ok(())
     }
 
     fn add_stage(&mut self, number: u32, text: &str) -> Result<()> {
         if self.stages.len() == MAX_STAGES {
-            return Err(BuildError::unsupported(format!("over {MAX_STAGES} stages")));
+            return Err(DockerfileError::unsupported(format!(
+                "over {MAX_STAGES} stages"
+            )));
         }
         let (mut flags, text) = Flags::split_off(text, self.escape);
         let (image, name) = match text.split_ascii_whitespace().collect::<Vec<_>>()[..] {
             [image] => (image, None),
             [image, word, name] if word.eq_ignore_ascii_case("as") => (image, Some(name)),
             _ => {
-                return Err(BuildError::invalid(
+                return Err(DockerfileError::invalid(
                     "write FROM IMAGE, or FROM IMAGE AS NAME",
                 ));
             }
@@ -154,7 +156,7 @@ impl Dockerfile {
     }
 
     /// Finds the last stage with this name among the first `count`.
-    pub(super) fn find_stage(&self, name: &str, count: usize) -> Option<usize> {
+    pub fn find_stage(&self, name: &str, count: usize) -> Option<usize> {
         let name = Some(name.to_lowercase());
         self.stages[..count]
             .iter()
@@ -185,7 +187,7 @@ fn parse_line(line: LogicalLine, escape: char) -> Result<Line> {
         "SHELL" => match parse_list(text)? {
             Some(shell) if !shell.is_empty() => Instruction::Shell(shell),
             _ => {
-                return Err(BuildError::invalid(
+                return Err(DockerfileError::invalid(
                     r#"SHELL takes a list, such as ["bash", "-c"]"#,
                 ));
             }
@@ -194,7 +196,9 @@ fn parse_line(line: LogicalLine, escape: char) -> Result<Line> {
         "ENTRYPOINT" => Instruction::Entrypoint(parse_program(text, &[])?),
         "ONBUILD" => match split_keyword(text).0.as_str() {
             inner @ ("ONBUILD" | "FROM" | "MAINTAINER") => {
-                return Err(BuildError::invalid(format!("ONBUILD cannot have {inner}")));
+                return Err(DockerfileError::invalid(format!(
+                    "ONBUILD cannot have {inner}"
+                )));
             }
             _ => Instruction::OnBuild(append_documents(text, documents)),
         },
@@ -205,7 +209,7 @@ fn parse_line(line: LogicalLine, escape: char) -> Result<Line> {
                     Some(parse_program(command, &[])?)
                 }
                 _ => {
-                    return Err(BuildError::invalid(
+                    return Err(DockerfileError::invalid(
                         "HEALTHCHECK takes NONE, or CMD with a command",
                     ));
                 }
@@ -217,14 +221,16 @@ fn parse_line(line: LogicalLine, escape: char) -> Result<Line> {
             Instruction::WithoutEffect
         }
         _ => {
-            return Err(BuildError::invalid(format!(
+            return Err(DockerfileError::invalid(format!(
                 "{keyword:.40} is no instruction"
             )));
         }
     };
     flags.finish(&keyword)?;
     if text.is_empty() && !matches!(keyword.as_str(), "RUN" | "CMD" | "ENTRYPOINT") {
-        return Err(BuildError::invalid(format!("{keyword} needs an argument")));
+        return Err(DockerfileError::invalid(format!(
+            "{keyword} needs an argument"
+        )));
     }
     Ok(Line {
         number: line.number,
@@ -280,7 +286,8 @@ fn parse_copy(
     let target = patterns
         .pop()
         .filter(|_| patterns.len() + documents.len() > 0);
-    let lacking = || BuildError::invalid(format!("{keyword} needs a source and a destination"));
+    let lacking =
+        || DockerfileError::invalid(format!("{keyword} needs a source and a destination"));
     // `--link` changes only how a container engine caches the step.
     flags.take_switch("link")?;
     let mut copy = CopyText {
@@ -308,7 +315,7 @@ fn parse_copy(
 fn parse_list(text: &str) -> Result<Option<Vec<String>>> {
     match serde_json::from_str(text) {
         Ok(list @ serde_json::Value::Array(_)) => serde_json::from_value(list)
-            .map_err(|_| BuildError::invalid("a list of arguments may have only strings")),
+            .map_err(|_| DockerfileError::invalid("a list of arguments may have only strings")),
         _ => Ok(None),
     }
 }
@@ -324,7 +331,9 @@ fn split_pairs(text: &str, escape: char) -> Result<Vec<(String, String)>> {
     }
     let split = |word: &String| match word.split_once('=') {
         Some((name, value)) => Ok((name.to_owned(), value.to_owned())),
-        None => Err(BuildError::invalid(format!("{word:?} is not NAME=VALUE"))),
+        None => Err(DockerfileError::invalid(format!(
+            "{word:?} is not NAME=VALUE"
+        ))),
     };
     words.iter().map(split).collect()
 }

@@ -1,6 +1,6 @@
 //! The forms of a variable that have a pattern: `${A#x}`, `${A%x}` and `${A/x/y}`. `words` calls it.
 
-use crate::error::{BuildError, Result};
+use crate::error::{DockerfileError, Result};
 use crate::patterns::{compile_expression, quote_char};
 
 /// The most bytes of a text after expansion. Variables that repeat each other grow exponentially.
@@ -9,7 +9,7 @@ const MAX_EXPANDED: usize = 1 << 20;
 pub(crate) fn check_length(text: &str) -> Result<()> {
     if text.len() > MAX_EXPANDED {
         let text = format!("a text has over {MAX_EXPANDED} bytes with its variables");
-        return Err(BuildError::invalid(text));
+        return Err(DockerfileError::invalid(text));
     }
     Ok(())
 }

@@ -1,27 +1,27 @@
 //! Cuts a Dockerfile into the texts of its instructions.
 
-use crate::error::{BuildError, Result};
+use crate::error::{DockerfileError, Result};
 use crate::words::split_words;
 
 /// An instruction with its continuation lines joined.
-pub(super) struct LogicalLine {
-    pub(super) number: u32,
-    pub(super) text: String,
-    pub(super) documents: Vec<HereDocument>,
+pub(crate) struct LogicalLine {
+    pub number: u32,
+    pub text: String,
+    pub documents: Vec<HereDocument>,
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct HereDocument {
+pub struct HereDocument {
     /// The word that begins it, such as `<<-"EOF"`.
-    pub(super) marker: String,
-    pub(super) name: String,
-    pub(super) content: String,
+    pub marker: String,
+    pub name: String,
+    pub content: String,
     /// Its name has no quotes, so its variables count.
-    pub(super) expands: bool,
+    pub expands: bool,
 }
 
 /// Reads the escape character from the directives, which end at the first line that is none.
-pub(super) fn find_escape(text: &str) -> Result<char> {
+pub(crate) fn find_escape(text: &str) -> Result<char> {
     let directives = text
         .lines()
         .map_while(|line| line.trim().strip_prefix('#')?.split_once('='));
@@ -29,14 +29,16 @@ pub(super) fn find_escape(text: &str) -> Result<char> {
         match (name.trim().to_lowercase().as_str(), value.trim()) {
             ("escape", "`") => return Ok('`'),
             ("escape", "\\") | ("syntax" | "check", _) => {}
-            ("escape", _) => return Err(BuildError::invalid("the escape character is \\ or `")),
+            ("escape", _) => {
+                return Err(DockerfileError::invalid("the escape character is \\ or `"));
+            }
             _ => break,
         }
     }
     Ok('\\')
 }
 
-pub(super) fn split_lines(text: &str, escape: char) -> Result<Vec<LogicalLine>> {
+pub(crate) fn split_lines(text: &str, escape: char) -> Result<Vec<LogicalLine>> {
     let mut lines = (1..).zip(text.split('\n'));
     let has_content = |(_, line): &(u32, &str)| {
         let line = line.trim_start();
@@ -63,7 +65,7 @@ pub(super) fn split_lines(text: &str, escape: char) -> Result<Vec<LogicalLine>> 
             loop {
                 let Some((_, mut line)) = lines.next() else {
                     let text = format!("the here-document {} has no end", document.name);
-                    return Err(BuildError::invalid(text).at_line(number));
+                    return Err(DockerfileError::invalid(text).at_line(number));
                 };
                 if strips_tabs {
                     line = line.trim_start_matches('\t');

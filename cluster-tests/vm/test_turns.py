@@ -3,6 +3,7 @@ import contextlib
 import itertools
 import os
 import re
+import shutil
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -149,6 +150,26 @@ def test_restart_pause_sleep_rollback_merge_and_backup_keep_the_memory(host, tmp
     host.cli("backup restore a --location", tmp_path)
     wait_until("it is restored", lambda: host.cli("restore --force a"))
     assert run(host, "a", f"cat /etc/new; {COUNT}") == "merged\n1"
+
+
+@long
+def test_new_daemon_sends_only_the_changes_of_an_adopted_microvm(host):
+    files = "/dev/shm/memory /root/disk"
+    host.cli("sandbox create a root --memory 256M")
+    run(host, "a", f"for file in {files}; do head -c 8M /dev/urandom >$file; done; {COUNTER}")
+    [qemu] = host.list_pids()
+    for is_upgrade in [False, True]:
+        host.kill_daemon()
+        if is_upgrade:
+            # An upgrade discards this cache, which has the result of the host's trial.
+            shutil.rmtree(host.state / "vm")
+        host.revive()
+        changed = host.exec("a", f"{RANDOM} | tee -a {files} >/dev/null; cksum {files}")
+        assert 0 < changed["turn"]["stats"]["sent_bytes"] < 4 << 20
+        assert host.list_pids() == [qemu]
+    host.cli("restore --force a")
+    assert run(host, "a", f"echo 1 >/proc/sys/vm/drop_caches; cksum {files}") == changed["text"]
+    assert run(host, "a", COUNT) == "1"
 
 
 @long

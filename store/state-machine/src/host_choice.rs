@@ -3,6 +3,7 @@
 
 use tidepool_proto::HostId;
 use tidepool_proto::hosts::{Host, HostProfile};
+use tidepool_proto::needs;
 use tidepool_proto::placement::{Demand, HostLoad, START_BYTES};
 
 /// Each sandbox makes its host look this much fuller, so that idle sandboxes spread too.

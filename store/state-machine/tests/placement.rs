@@ -286,6 +286,22 @@ fn move_needs_features_a_like_cpu_memory_and_disk_space() {
 }
 
 #[test]
+fn microvm_moves_only_to_a_host_with_its_cpu_model() {
+    let mut leader = Leader::new(&[(0, 0), (0, 0), (0, 0), (700, 1)]);
+    leader.profile(1).features.clear();
+    for (number, cpu, used_mib) in [(2, "Intel", 0), (3, "Intel/haswell", 700)] {
+        let mut load = build_load(used_mib, 1);
+        load.cpu_maker = cpu.into();
+        leader.report(number, load);
+    }
+    let mut demand = describe_move(200);
+    demand.cpu_maker = "Intel/haswell".into();
+    assert_eq!(leader.advise(&demand), Ok(3));
+    demand.excluded.push(id(3));
+    assert!(leader.advise(&demand).unwrap_err().contains("microVM"));
+}
+
+#[test]
 fn creation_never_goes_to_a_host_with_another_default_isolation_or_of_another_domain() {
     let mut leader = Leader::new(&[(800, 9), (0, 0), (0, 0)]);
     for (number, isolation, used_mib) in [(0, "vm", 800), (1, "container", 0), (2, "vm", 0)] {

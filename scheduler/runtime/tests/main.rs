@@ -8,3 +8,4 @@ mod jobs;
 mod members;
 mod network;
 mod safety;
+mod stored_machines;

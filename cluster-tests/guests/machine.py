@@ -15,6 +15,8 @@ STALLED_SHUTDOWN = re.compile(r"Waiting for process|Sending SIGKILL to PID|stop-
 CLEAN_REBOOT = "reboot: Restarting system"
 # With `erms`, programs copy memory byte by byte, which is slow. The others cannot be emulated.
 CPU = "Haswell-v4,erms=off,pcid=off,invpcid=off,spec-ctrl=off,tsc-deadline=off"
+# This CPU has AMD's `svm`. It only claims the last three features, which Tidepool's model demands.
+KVM_CPU = "max,erms=off,fsrm=off,la57=off,x-force-features=on,vme=on,ibpb=on,amd-ssbd=on"
 
 
 @dataclass(frozen=True)
@@ -35,6 +37,8 @@ class Report:
     failed: list[str] = field(default_factory=list)
     release: str = ""
     probe_sets: set[str] = field(default_factory=set)
+    accelerator: str | None = None
+    sent_bytes: list[int] = field(default_factory=list)
 
     def add_line(self, line: str) -> None:
         match line.split():
@@ -44,6 +48,10 @@ class Report:
                 self.release = release
             case ["@probe_set", name]:
                 self.probe_sets.add(name)
+            case ["@accelerator", name]:
+                self.accelerator = name
+            case ["@sent_bytes", count]:
+                self.sent_bytes.append(int(count))
 
 
 def read_host_khz() -> int:
@@ -51,8 +59,13 @@ def read_host_khz() -> int:
     return 1000 * (int(match[1]) if match else 2000)
 
 
+def has_kvm(steps: list[str]) -> bool:
+    return "kvm_start" in steps
+
+
 def has_own_clock(steps: list[str]) -> bool:
     """Whether a nanosecond passes with each instruction. In real time, hosts lose their leases."""
+    # With such a clock, the emulator often hangs in a guest under KVM.
     return "pod" in steps
 
 
@@ -76,7 +89,7 @@ def build_command(machine: Machine, steps: list[str], logs: Path) -> list[str]:
     return [
         str(machine.qemu / "qemu"),
         *("-nodefaults", "-no-reboot", "-display", "none", "-nic", "none"),
-        *("-accel", "tcg", "-cpu", CPU),
+        *("-accel", "tcg", "-cpu", KVM_CPU if has_kvm(steps) else CPU),
         *(["-icount", "shift=0"] if has_own_clock(steps) else []),
         *("-m", "3G", "-kernel", str(machine.kernel / "vmlinuz")),
         *("-initrd", str(machine.kernel / "initrd")),

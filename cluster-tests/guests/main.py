@@ -13,9 +13,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from machine import Machine
-from plan import DEFAULT_STEPS, OLDEST, PROBE_SETS, STEPS
-from suite import Suite
+from machine import Machine, Report, boot
+from plan import DEFAULT_STEPS, KVM_STEPS, KVM_SUITE, OLDEST, PROBE_SETS, STEPS
+from suite import Suite, copy_disk
 
 HERE = Path(__file__).resolve().parent
 
@@ -26,6 +26,10 @@ def parse_arguments() -> argparse.Namespace:
         description="Tests the package on Debian's stock kernels, in emulated machines.",
         epilog="TIDEPOOL_DEB and TIDEPOOL_FUZZER name a ready package and a ready fuzzer.",
     )
+    parser.add_argument(
+        "subject", nargs="?", choices=["kvm"], help="test microVMs under KVM instead, in one guest"
+    )
+    parser.add_argument("--binaries", help="with kvm: the built programs; default: a debug build")
     suites = list(PROBE_SETS)
     parser.add_argument("--kernels", nargs="+", choices=suites, default=suites, help="default: all")
     parser.add_argument("--steps", nargs="+", choices=STEPS, help="default: the first eight")
@@ -34,6 +38,10 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("--logs", type=Path, help="keep the logs there, also after a success")
     arguments = parser.parse_args()
+    if arguments.subject and (arguments.steps or arguments.kernels != suites):
+        parser.error("kvm has its own steps and its own kernel")
+    if arguments.binaries and not arguments.subject:
+        parser.error("--binaries is only for kvm; name a package in TIDEPOOL_DEB")
     arguments.kernels = [suite for suite in suites if suite in arguments.kernels]
     can_upgrade = OLDEST in arguments.kernels and len(arguments.kernels) > 1
     if arguments.steps is None:
@@ -64,6 +72,25 @@ def run_guests(arguments: argparse.Namespace, disks: Path, logs: Path) -> dict[s
     return {**suite.summarize(), "seconds": round(time.monotonic() - began)}
 
 
+def run_kvm_guest(arguments: argparse.Namespace, disks: Path, logs: Path) -> dict[str, object]:
+    binaries = [arguments.binaries] if arguments.binaries else []
+    input_disk = make("kvm-input", str(disks), *binaries)
+    machine = Machine(make("qemu"), make("kernel", KVM_SUITE), disks / "kvm", input_disk)
+    copy_disk(make("system") / "disk", machine.root_disk)
+    print(f"guests: the logs are in {logs}", file=sys.stderr)
+    report, began = Report(), time.monotonic()
+    asyncio.run(boot(machine, KVM_STEPS, logs / "kvm", report))
+    return {
+        "passed": not report.failed,
+        "accelerator": report.accelerator,
+        "kernel": report.release,
+        "failures": report.failed,
+        "increment_bytes": report.sent_bytes,
+        "step_seconds": report.seconds_of_passed,
+        "seconds": round(time.monotonic() - began),
+    }
+
+
 def main() -> int:
     arguments = parse_arguments()
     # Unwinding ends the guests and removes their disks.
@@ -74,7 +101,8 @@ def main() -> int:
     try:
         # The disks take gigabytes, and /tmp may be in memory.
         with tempfile.TemporaryDirectory(prefix="tidepool-guests.", dir="/var/tmp") as disks:
-            summary = run_guests(arguments, Path(disks), logs)
+            run = run_kvm_guest if arguments.subject else run_guests
+            summary = run(arguments, Path(disks), logs)
         print(json.dumps(summary))
         passed = bool(summary["passed"])
     except subprocess.CalledProcessError as error:

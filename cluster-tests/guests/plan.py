@@ -7,6 +7,12 @@ PROBE_SETS = {"bookworm": "trampoline", "trixie": "ext4", "forky": "ctime"}
 OLDEST = next(iter(PROBE_SETS))
 DEFAULT_STEPS = ["check", "session", "restart", "reboot", "upgrade", "calls", "disks", "fuzz"]
 STEPS = [*DEFAULT_STEPS, "effects", "firewalls", "pod", "shell"]
+# The guest with KVM boots once. Write tracking needs Linux 6.7.
+KVM_SUITE = "trixie"
+KVM_STEPS = [
+    f"kvm_{step}"
+    for step in ["start", "create", "increments", "restart", "restore", "fork", "second_host"]
+]
 
 
 def continues_oldest(suite: str, chosen: list[str]) -> bool:

@@ -7,6 +7,8 @@
 . /input/inside/firewalls.sh
 # shellcheck source=cluster-tests/guests/inside/pod.sh
 . /input/inside/pod.sh
+# shellcheck source=cluster-tests/guests/inside/kvm.sh
+. /input/inside/kvm.sh
 
 # Far longer than any wait for an event. Ends a hang.
 HANG_SECONDS=600

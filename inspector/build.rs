@@ -72,6 +72,8 @@ fn compile(clang: &str, form: &str, source: &str, object: &Path) -> Result<(), S
         .arg(format!("-D{form}"))
         // Multiarch distributions keep <asm/types.h> here, which <linux/bpf.h> includes.
         .arg(format!("-idirafter/usr/include/{arch}-linux-gnu"))
+        // A cross compiler has its headers here.
+        .arg(format!("-idirafter/usr/{arch}-linux-gnu/include"))
         .arg(source)
         .arg("-o")
         .arg(object)

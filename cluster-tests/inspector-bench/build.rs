@@ -27,6 +27,8 @@ fn build() -> Result<(), String> {
     let output = Command::new(&clang)
         .args(["-target", "bpf", "-O2", "-g", "-Wall", "-Werror", "-c"])
         .arg(format!("-idirafter/usr/include/{arch}-linux-gnu"))
+        // A cross compiler has its headers here.
+        .arg(format!("-idirafter/usr/{arch}-linux-gnu/include"))
         .arg("bpf/tracer.bpf.c")
         .arg("-o")
         .arg(object)

@@ -17,4 +17,4 @@ declare -A PART_FILTERS=(
 )
 PART_FILTERS[rest]="not ($(printf '(%s) | ' "${PART_FILTERS[@]}")none())"
 
-list_parts() { printf '%s\n' checks demo packages "${!PART_FILTERS[@]}" | sort; }
+list_parts() { printf '%s\n' checks demo packages targets "${!PART_FILTERS[@]}" | sort; }

@@ -24,7 +24,11 @@ fn is_instruction(flag: &str) -> bool {
 /// Lists why processes from a CPU with the flags `old` cannot run on one with the flags `new`.
 pub(crate) fn list_cpu_misfits(old: &str, new: &str) -> Vec<String> {
     let [old, new] = [old, new].map(|flags| flags.split_whitespace().collect::<BTreeSet<_>>());
-    let missing = old.difference(&new).filter(|flag| is_instruction(flag));
+    // Every arm64 CPU has this flag, and its kernel lists only features that programs can use.
+    let is_arm64 = old.contains("asimd");
+    let missing = old
+        .difference(&new)
+        .filter(|flag| is_arm64 || is_instruction(flag));
     let added = new.difference(&old).filter(|flag| REGISTERS.contains(flag));
     let misfits: [(_, Vec<&str>); 2] = [
         ("a CPU without", missing.copied().collect()),
@@ -46,6 +50,12 @@ mod tests {
     fn flags_that_kernels_derive_do_not_count() {
         let old = "avx avx2 constant_tsc hle invpcid_single md_clear pti rdseed sse4_2";
         assert!(list_cpu_misfits(old, "avx avx2 bmi2 cpuid_fault sse4_2").is_empty());
+    }
+
+    #[test]
+    fn every_missing_feature_of_arm64_counts() {
+        let misfits = list_cpu_misfits("asimd atomics fp sve", "asimd fp sha3");
+        assert_eq!(misfits, ["a CPU without atomics, sve"]);
     }
 
     #[test]

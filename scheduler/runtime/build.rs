@@ -37,6 +37,9 @@ fn build_library(name: &str, flags: &[&str]) {
     let mut rustc = Command::new(require_env("RUSTC"));
     rustc.args(["--edition", "2024", "--crate-type", "cdylib"]);
     rustc.args(["--target".into(), require_env("TARGET")]);
+    if let Ok(linker) = env::var("RUSTC_LINKER") {
+        rustc.arg(format!("-Clinker={linker}"));
+    }
     rustc.args([
         "-C",
         "panic=abort",

@@ -7,6 +7,7 @@ use std::time::Duration;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tidepool_host::api;
 use tidepool_host::config::Config;
+use tidepool_host::daemon::architecture::check_architecture;
 use tidepool_host::daemon::startup::{check_host, start_daemon};
 use tidepool_host::daemon::stop::{Stop, StopSignals};
 use tidepool_host::disks::server as disk_server;
@@ -127,6 +128,7 @@ fn raise_open_file_limit() {
 }
 
 async fn run(config: Config) -> Result<()> {
+    check_architecture(std::env::consts::ARCH)?;
     if config.check {
         return check_host(&config).await;
     }

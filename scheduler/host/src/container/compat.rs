@@ -5,22 +5,13 @@ use tidepool_proto::hosts::MAX_CPU_FLAGS;
 use tidepool_proto::manifest::Compat;
 use tidepool_runtime::Capabilities;
 
-use crate::error::{Context, Result};
+use crate::error::{Context, HostError, Result};
 
 pub(crate) fn read_compat(found: &Capabilities) -> Result<Compat> {
     let uname = rustix::system::uname();
     let info = std::fs::read_to_string("/proc/cpuinfo").context("reading /proc/cpuinfo")?;
-    let flags = info
-        .lines()
-        .find_map(|l| l.strip_prefix("flags"))
-        .unwrap_or_default();
-    // All flags, although only some count: hosts of older releases compare them all.
-    let mut flags: Vec<&str> = flags
-        .trim_start_matches(['\t', ' ', ':'])
-        .split_whitespace()
-        .collect();
-    flags.sort_unstable();
-    let mut cpu_flags = flags.join(" ");
+    let mut cpu_flags = parse_cpu_flags(&info)
+        .ok_or_else(|| HostError::failed("/proc/cpuinfo does not list the features of the CPU"))?;
     // The manifest bounds texts. The head of the sorted list still tells processors apart.
     cpu_flags.truncate(MAX_CPU_FLAGS);
     Ok(Compat {
@@ -29,6 +20,15 @@ pub(crate) fn read_compat(found: &Capabilities) -> Result<Compat> {
         criu: found.criu.clone().unwrap_or_default(),
         cpu_flags,
     })
+}
+
+/// Sorts all flags, although only some count: hosts of older releases compare them all.
+fn parse_cpu_flags(cpuinfo: &str) -> Option<String> {
+    let mut fields = cpuinfo.lines().filter_map(|line| line.split_once(':'));
+    let (_, flags) = fields.find(|(name, _)| matches!(name.trim(), "flags" | "Features"))?;
+    let mut flags = Vec::from_iter(flags.split_whitespace());
+    flags.sort_unstable();
+    Some(flags.join(" "))
 }
 
 /// Reads the size of the registers that the kernel has enabled. The C library keeps that number
@@ -45,4 +45,17 @@ pub(crate) fn read_xsave_bytes() -> Option<u32> {
 #[cfg(not(target_arch = "x86_64"))]
 pub(crate) fn read_xsave_bytes() -> Option<u32> {
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_are_read_on_x86_64_and_arm64_and_never_assumed() {
+        let x86 = "fpu\t: yes\nflags\t\t: sse avx\nvmx flags\t: ept\n";
+        assert_eq!(parse_cpu_flags(x86).unwrap(), "avx sse");
+        assert_eq!(parse_cpu_flags("Features\t: fp asimd").unwrap(), "asimd fp");
+        assert_eq!(parse_cpu_flags("isa\t: rv64imafdc"), None);
+    }
 }

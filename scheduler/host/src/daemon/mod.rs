@@ -1,5 +1,6 @@
 //! The daemon as a whole: its start, its status and its end. `main.rs` owns the [`Daemon`].
 
+pub mod architecture;
 mod chores;
 mod expiry;
 pub(crate) mod health;

@@ -227,7 +227,7 @@ impl Usage {
         let old = self.path.as_deref().unwrap_or(self.file.address.as_ref());
         dirs.extend(old.parent().filter(|dir| dir.is_absolute()).map(Into::into));
         let root = open_path(listed)?;
-        while (names.len() as u64) < self.status.st_nlink {
+        while names.len() < self.status.st_nlink as usize {
             let Some(dir) = dirs.pop().filter(|_| *budget > 0) else {
                 return Err(io::Error::other(format!(
                     "cannot find all names of the unix socket {:?}; remove its other links",

@@ -229,8 +229,11 @@ fn replace_socket(
             continue;
         }
         let pid = sandbox.find_host_pid(pid)?;
-        // `struct epoll_event` has no padding on x86-64.
-        let event = [u64::from(watch.events) | watch.data << 32, watch.data >> 32];
+        // `struct epoll_event` has padding before its data, except on x86-64.
+        let event = match std::mem::offset_of!(libc::epoll_event, u64) {
+            4 => [u64::from(watch.events) | watch.data << 32, watch.data >> 32],
+            _ => [u64::from(watch.events), watch.data],
+        };
         let (add, at) = (libc::EPOLL_CTL_ADD.into(), stopped.find_scratch(pid)?);
         let (arguments, mut event) = (
             [epoll.fd.into(), add, fd.into(), at],

@@ -2,6 +2,7 @@
 //! `docs/design/104-cpus-and-stored-machines.md` tells how to add those of a release.
 
 use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use tidepool_proto::api::Isolation;
@@ -20,10 +21,14 @@ fn stage_machine(stored: &Path, dir: &Path) -> VmOrder {
     };
     let (from, to) = (stored.display(), dir.display());
     sh(&format!("gzip -d <'{from}/devices.gz' >'{to}/devices'"));
+    // The device `kvm-tpr-opt` reads the size of its option ROM from this area, and refuses 0.
+    let memory = create("memory", shape.memory_bytes);
+    let file = File::options().write(true).open(&memory).unwrap();
+    file.write_all_at(&vec![18; 0x2_0000], 0xc_0000).unwrap();
     VmOrder {
         shape,
         programs: find_programs().expect("ops/packaging/bundle-vm has run"),
-        memory: create("memory", shape.memory_bytes),
+        memory,
         image: create("image", shape.image_bytes),
         disk: create("disk", shape.disk_bytes),
         origin: Origin::Devices(dir.join("devices")),

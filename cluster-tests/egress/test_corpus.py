@@ -2,6 +2,7 @@
 
 import json
 import re
+import socket
 import ssl
 from contextlib import suppress
 from pathlib import Path
@@ -54,6 +55,8 @@ def serve_case(peer, way, arrivals):
 def start_servers(outside, arrivals):
     def serve(peer, way):
         with suppress(OSError), peer:
+            # A close with unread input would discard a response that Nagle's algorithm holds back.
+            peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             with (
                 outside.tls.wrap_socket(peer, server_side=True) if way == "tls" else peer as opened
             ):

@@ -142,8 +142,8 @@ class AsyncClient:
         in between, the command runs again, and the next result has `diverged` if that went
         differently.
 
-        With `skip_untouched_servers`, a turn that cannot have touched the background processes keeps
-        their last dump. A restore may then take back up to 30 s of their work that nobody has seen.
+        With `skip_untouched_servers`, a turn that cannot have touched the background processes
+        keeps their last dump. A restore may then take back up to 30 s of their unseen work.
         """
         request: dict[str, object] = {
             "image": image,

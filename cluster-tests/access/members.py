@@ -5,8 +5,7 @@ import json
 import os
 import shlex
 import subprocess
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -15,13 +14,6 @@ from mcp import Client, StdioServerParameters
 
 WAIT_SECONDS = 120
 PIPES: dict[str, Any] = {name: subprocess.PIPE for name in ["stdin", "stdout", "stderr"]}
-
-
-def wait_until(what: str, is_done: Callable[[], object]) -> None:
-    deadline = time.monotonic() + WAIT_SECONDS
-    while not is_done():
-        assert time.monotonic() < deadline, f"it never happened: {what}"
-        time.sleep(0.1)
 
 
 class ToolError(Exception):

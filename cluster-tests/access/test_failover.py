@@ -7,7 +7,7 @@ import socket
 
 from cluster import inject_fault, long
 
-from members import wait_until
+from launcher import wait_until
 
 # It counts its starts, and ends once a file exists.
 WAITING = "echo x >>/starts; until [ -e /go ]; do sleep 0.1; done; wc -l </starts"

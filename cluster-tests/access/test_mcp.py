@@ -10,7 +10,8 @@ from cluster import IMAGE
 from mcp import Client
 from mcp.client.streamable_http import streamable_http_client
 
-from members import ToolError, open_tools, wait_until
+from launcher import wait_until
+from members import ToolError, open_tools
 
 
 def refused(text):

@@ -11,7 +11,8 @@ import subprocess
 import termios
 import threading
 
-from members import Terminal, wait_until
+from launcher import wait_until
+from members import Terminal
 
 # Answers each connection with its bytes in capitals, once they have ended.
 SERVER = """python3 -c '

@@ -1,4 +1,4 @@
-//! `--skip-untouched-servers`: which turns may keep a dump. The effect fuzzer has the ways to touch.
+//! `--skip-untouched-servers`: which turns may keep a dump. The effect fuzzer has the touches.
 
 use serde_json::Value;
 use tidepool_cluster_tests::output::{exit_code_of, stdout_of, verdict_of};

@@ -1,6 +1,6 @@
 //! Loads `bpf/touches.bpf.c`, and keeps its watches. [`crate::TouchWatch`] is the only user.
 //!
-//! The hooks run at every system call of the machine, so they are attached only while a watch lives.
+//! The hooks run at every system call of the machine, so they are attached only during a watch.
 
 use std::collections::HashMap;
 use std::os::fd::AsFd;

@@ -138,8 +138,8 @@ impl Environment {
         changes
     }
 
-    /// Leaves out the signals and descriptors that a server changes by ticking, and that nobody else
-    /// can reach without a report of the [`TouchWatch`](crate::TouchWatch).
+    /// Leaves out the signals and descriptors that a server changes by ticking, and that nobody
+    /// else can reach without a report of the [`TouchWatch`](crate::TouchWatch).
     pub(crate) fn select_reachable(&self) -> Self {
         const REACHABLE: [&str; 4] = ["socket:", "anon_inode:inotify", "/dev/pt", "/dev/tty"];
         let is_reachable = |key: &str| match key.split_once(" descriptor ") {

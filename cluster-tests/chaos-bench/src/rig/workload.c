@@ -158,7 +158,8 @@ static void serve(int listener) {
     for (long slot = 0; slot < SLOTS; slot++) fill(regions[slot], REGION_WORDS, 0);
     for (;;) {
         if (is_ticking) tick();
-        if (poll(&(struct pollfd){listener, POLLIN, 0}, 1, is_ticking ? TICK_MS : rest_ms) < 1) continue;
+        if (poll(&(struct pollfd){listener, POLLIN, 0}, 1, is_ticking ? TICK_MS : rest_ms) < 1)
+            continue;
         int client = must(accept(listener, NULL, NULL), "accept");
         must(read(client, &asked, sizeof asked), "read");
         dprintf(client, "memory-writes=%ld\n", writes);

@@ -8,7 +8,6 @@ use axum::http::HeaderName;
 use parking_lot::Mutex;
 use tidepool_host_client::calls;
 use tidepool_proto::api::{FailedFork, ForkMany, ForkRequest, Forks, MAX_FORKS, RestoreInfo};
-use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{CheckpointId, ErrorKind};
 
 use crate::cluster::search::{Search, ask_chosen};
@@ -84,7 +83,8 @@ pub(crate) async fn fork_many(
         host,
         report,
         parent: parent.id.to_string(),
-        manifest,
+        checkpoint,
+        has_processes: manifest.processes.is_some() && !request.files_only,
         todo: Mutex::new(todo.collect()),
         made: Mutex::default(),
         failed: Mutex::default(),
@@ -157,7 +157,8 @@ struct ForkBatch {
     host: Arc<Host>,
     report: Reporter,
     parent: String,
-    manifest: Manifest,
+    checkpoint: CheckpointId,
+    has_processes: bool,
     todo: Mutex<VecDeque<ForkRequest>>,
     made: Mutex<Vec<RestoreInfo>>,
     failed: Mutex<Vec<FailedFork>>,
@@ -171,7 +172,7 @@ impl ForkBatch {
     async fn make_forks(&self, addr: Option<SocketAddr>) {
         loop {
             // The last forks stay here if instances wait for them.
-            let waiting = self.host.ready.count_requested(&self.manifest);
+            let waiting = (self.host.ready).count_requested(self.checkpoint, self.has_processes);
             if addr.is_some() && self.todo.lock().len() <= waiting {
                 return;
             }

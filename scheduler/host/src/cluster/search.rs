@@ -10,8 +10,9 @@ use tidepool_host_client::Call;
 use tidepool_proto::api::{CreateSandbox, ForkRequest, Isolation, RestoreRequest};
 use tidepool_proto::hosts::{Host as HostRecord, HostState};
 use tidepool_proto::image_keys::derive_image_key;
+use tidepool_proto::manifest::Manifest;
 use tidepool_proto::placement::{Demand, Placement};
-use tidepool_proto::{ErrorKind, ErrorReason};
+use tidepool_proto::{CheckpointId, ErrorKind, ErrorReason};
 
 use crate::cluster::fleet::find_host_record;
 use crate::error::{HostError, Result};
@@ -115,16 +116,16 @@ impl<'a> Search<'a> {
             && request.isolation.is_none()
             && parent.record.spec.mounts.is_empty();
         let wanted = (request.checkpoint.as_deref(), request.files_only);
-        let manifest = match is_free {
+        let found = match is_free {
             true => read_manifest(host, parent, wanted).await,
             false => None,
         };
-        let is_ready_here = |manifest: &_| {
-            host.ready.count_requested(manifest) > 0
+        let is_ready_here = |(checkpoint, manifest): &(CheckpointId, Manifest)| {
+            (host.ready).count_requested(*checkpoint, manifest.processes.is_some()) > 0
                 && (host.room).fits(&describe_fork(host, parent, manifest, &request.name))
         };
-        let manifest = manifest.filter(|manifest| !is_ready_here(manifest));
-        let mut way = manifest.map_or(Way::Here, |manifest| {
+        let found = found.filter(|found| !is_ready_here(found));
+        let mut way = found.map_or(Way::Here, |(_, manifest)| {
             Way::Advised(Box::new(Demand {
                 preferred: host.encode_id(),
                 has_data: true,
@@ -267,20 +268,17 @@ async fn read_manifest(
     host: &Host,
     sandbox: &Sandbox,
     (checkpoint, files_only): (Option<&str>, bool),
-) -> Option<tidepool_proto::manifest::Manifest> {
-    let mut manifest = match checkpoint {
-        Some(which) => {
-            (host
-                .store
-                .resolve_checkpoint(sandbox.id, which)
-                .await
-                .ok()?)
-            .1
+) -> Option<(CheckpointId, Manifest)> {
+    let store = &host.store;
+    let (id, mut manifest) = match checkpoint {
+        Some(which) => store.resolve_checkpoint(sandbox.id, which).await.ok()?,
+        None => {
+            let (id, manifest, _) = store.head(sandbox.id).await.ok()??;
+            (id, manifest)
         }
-        None => host.store.head(sandbox.id).await.ok()??.1,
     };
     manifest.processes.take_if(|_| files_only);
-    Some(manifest)
+    Some((id, manifest))
 }
 
 /// Finds another host that fits a restore for which this host has no memory.
@@ -290,7 +288,8 @@ pub(crate) async fn find_roomier_host(
     request: &RestoreRequest,
 ) -> Option<Placement> {
     let wanted = (request.checkpoint.as_deref(), request.files_only);
-    let mut demand = host.describe_stored(sandbox, &read_manifest(host, sandbox, wanted).await?);
+    let (_, manifest) = read_manifest(host, sandbox, wanted).await?;
+    let mut demand = host.describe_stored(sandbox, &manifest);
     demand.excluded.push(host.encode_id());
     let placement = host.place_one(&demand).await;
     placement.filter(|placement| placement.misfit.is_empty())

@@ -1,4 +1,4 @@
-//! A running instance that a restore is about to replace. `operations/restore.rs` sets it aside,
+//! A running instance that a restore is about to replace. `operations/restore/` sets it aside,
 //! frozen, and ends it only once its successor runs. Otherwise it goes on as if nothing happened.
 //! Its disk may outlive it: see `disks/replaced_disks.rs`.
 //!

@@ -1,5 +1,5 @@
 //! Answers to requests that come again because their first answer was lost. `create.rs` and
-//! `fork.rs` call this when a name is taken, and `restore.rs` when it finds its key in the journal.
+//! `fork.rs` call this when a name is taken, and `restore/` when it finds its key in the journal.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -357,7 +357,8 @@ mod tests {
             "version": 1, "cpu_vendor": "AMD", "image_digest": "", "upper": TreeId([1; 32]),
             "serial": 1,
             "shape": {
-                "accelerator": "kvm", "cpus": 1, "memory_bytes": 2, "image_bytes": 3, "disk_bytes": 4
+                "accelerator": "kvm", "cpus": 1,
+                "memory_bytes": 2, "image_bytes": 3, "disk_bytes": 4
             },
         });
         let found = read_description(json.to_string().as_bytes(), Kvm, "AMD");

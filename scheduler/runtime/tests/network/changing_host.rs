@@ -163,8 +163,11 @@ async fn public_address_is_private_if_the_host_translates_it_or_its_operator_say
         return;
     }
     let (mut host, _outside) = (Host::new().await, Outside::new());
-    sh("nft -f - <<<'table ip services { chain c { type nat hook prerouting priority -100
-        ip daddr 203.0.113.1 dnat to 10.99.255.2; ip daddr 203.0.113.0/24 dnat to 198.51.100.2; }; }'");
+    sh(
+        "nft -f - <<<'table ip services { chain c { type nat hook prerouting priority -100
+        ip daddr 203.0.113.1 dnat to 10.99.255.2
+        ip daddr 203.0.113.0/24 dnat to 198.51.100.2; }; }'",
+    );
     let config = RuntimeConfig {
         cgroup_parent: host.cgroup_parent.clone(),
         private_ranges: ["203.0.113.128/25", "10.1.0.0/16"]

@@ -18,7 +18,6 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tidepool_proto::manifest::Manifest;
 use tidepool_proto::placement::START_BYTES;
 use tidepool_proto::teams::find_team;
 use tidepool_proto::{CheckpointId, SandboxId};
@@ -96,13 +95,13 @@ impl ReadyInstances {
     }
 
     /// Counts the instances that wait on request for forks of a stored checkpoint.
-    pub(crate) fn count_requested(&self, manifest: &Manifest) -> usize {
-        let is_of = |own: &Manifest| {
-            (own.sandbox, own.turn, &own.processes)
-                == (manifest.sandbox, manifest.turn, &manifest.processes)
+    pub(crate) fn count_requested(&self, checkpoint: CheckpointId, has_processes: bool) -> usize {
+        let fits = |kind: &Kind| {
+            kind.source.purpose == Purpose::Fork
+                && kind.source.checkpoint == checkpoint
+                && kind.has_processes == has_processes
         };
-        let waits = |e: &Entry| e.term().is_requested && e.is_ready();
-        self.select(|e| e.source().purpose == Purpose::Fork && is_of(&e.order.manifest) && waits(e))
+        self.select(|e| fits(&e.order.kind) && e.term().is_requested && e.is_ready())
             .len()
     }
 

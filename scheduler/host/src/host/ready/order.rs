@@ -27,7 +27,7 @@ pub(crate) struct Source {
 #[derive(Clone, PartialEq)]
 pub(super) struct Kind {
     pub(super) source: Source,
-    has_processes: bool,
+    pub(super) has_processes: bool,
     pub(super) spec: SandboxSpec,
     pub(super) init_nonce: [u8; 32],
     pub(super) wants_boot_id: bool,

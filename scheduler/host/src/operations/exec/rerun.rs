@@ -1,5 +1,5 @@
 //! Runs a command again whose result is journaled, but whose checkpoint was lost with its sandbox.
-//! `operations/restore.rs` calls this before it opens the sandbox to commands.
+//! `operations/restore/` calls this before it opens the sandbox to commands.
 
 use std::time::Duration;
 

@@ -210,3 +210,17 @@ fn full_host_that_is_alone_puts_an_idle_sandbox_to_sleep() {
     assert_holds_memory(&host, "awake");
     assert_holds_memory(&host, "idle");
 }
+
+#[test]
+fn draining_host_passes_a_restore_and_a_rollback_on() {
+    let fleet = Fleet::new(2);
+    let run = |line: &str| fleet.host(0).cli(line.split(' ')).json();
+    run("host drain host-0");
+    run("sandbox create a --image small");
+    for start in ["restore a", "rollback a --to @1"] {
+        run("sandbox rm a");
+        run(start);
+        let status = fleet.host(1).cli(["status"]).json();
+        assert_eq!(status["sandboxes_running"], 1, "{start}");
+    }
+}

@@ -1,7 +1,7 @@
 //! `--skip-untouched-servers`: which turns may keep a dump. The effect fuzzer has the touches.
 
 use serde_json::Value;
-use tidepool_cluster_tests::output::{exit_code_of, stdout_of, verdict_of};
+use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of, verdict_of};
 use tidepool_cluster_tests::{TestHost, wait_until};
 
 /// Starts a server that wakes up every 10 ms.
@@ -74,6 +74,33 @@ fn turns_that_keep_the_dump_do_not_put_off_the_idle_checkpoint() {
     wait_until("an idle turn comes between commands", || {
         host.exec("a", "true");
         count_idle_turns() > before
+    });
+}
+
+#[test]
+#[cfg_attr(not(target_arch = "x86_64"), ignore = "the probes need x86-64")]
+fn server_that_polls_keeps_what_it_saw_in_a_file_that_is_gone() {
+    let host = TestHost::new();
+    let create = "sandbox create a small --skip-untouched-servers";
+    let id = id_of(&host.cli(create.split(' ')).json());
+    let poller = "python3 -ISc 'import ctypes, os, time
+libc = ctypes.CDLL(None)
+while not os.path.exists(\"/root/task\"): time.sleep(0.01)
+libc.prctl(15, b\"has-seen\")
+while True: time.sleep(0.01)' >/dev/null 2>&1 &";
+    let has_seen = || {
+        let read_name = |pid| std::fs::read_to_string(format!("/proc/{pid}/comm"));
+        let mut names = host.processes(&id).into_iter().flat_map(read_name);
+        names.any(|name| name == "has-seen\n")
+    };
+    host.exec("a", poller);
+    wait_for_kept_dump(&host, "a", "true");
+    host.exec("a", "touch /root/task");
+    wait_until("the server sees the file", has_seen);
+    host.exec("a", "rm /root/task");
+    host.kill_and_restore("a");
+    wait_until("the restored server has seen the file", || {
+        stdout_of(&host.exec("a", "pgrep -c has-seen")) == "1\n"
     });
 }
 

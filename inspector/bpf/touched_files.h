@@ -159,3 +159,30 @@ static __always_inline u32 judge_path(const struct call *call, u64 path)
 			return NONE;
 	return start[6] >= '0' && start[6] <= '9' ? BY_PROC : NONE;
 }
+
+// Notes that a server has learned about a file, or about an unknown file if that is null. No
+// command can change the kernel's own files without a report.
+static __always_inline void note_look(const struct call *call, struct file *file)
+{
+	switch (magic_of(file)) {
+	case PROC_SUPER_MAGIC:
+	case SYSFS_MAGIC:
+	case CGROUP_SUPER_MAGIC:
+	case CGROUP2_SUPER_MAGIC:
+	case PIPEFS_MAGIC:
+	case SOCKFS_MAGIC:
+		return;
+	}
+	call->watch->has_looked = 1;
+}
+
+// An empty path names the open file `at`.
+static __always_inline u32 judge_lookup(const struct call *call, struct file *at, u64 path)
+{
+	char start[2];
+
+	if (call->role != SERVER)
+		return judge_path(call, path);
+	note_look(call, bpf_probe_read_user_str(start, 2, (const void *)path) == 1 ? at : 0);
+	return NONE;
+}

@@ -8,9 +8,11 @@
 enum role { COMMAND, SERVER, INIT };
 enum rule {
 	ALWAYS, NEVER, READ, WRITE, CLOSE, SEND, ACCEPT, SOCKET, CONNECT, OPEN, OPEN_AT, PATH, PATH_AT,
-	LOCK, FCNTL, IOCTL, CLONE, OWN_TASK, FUTEX,
+	LOCK, FCNTL, IOCTL, CLONE, OWN_TASK, FUTEX, CHANGE, CHANGE_AT, CHANGE_OTHER, LOOK, PROCESS,
 };
-enum way { NONE, BY_CALL, BY_FILE, BY_STREAM, BY_SOCKET, BY_WATCH, BY_PROC, BY_SIGNAL, BY_LOCK };
+enum way {
+	NONE, BY_CALL, BY_FILE, BY_STREAM, BY_SOCKET, BY_WATCH, BY_PROC, BY_SIGNAL, BY_LOCK, BY_PROCESS,
+};
 
 #define CALLS 512
 #define STREAMS 64
@@ -23,9 +25,11 @@ struct touch_watch {
 	u64 youngest;         // the latest start of a server
 	u64 init;             // its process id on the host
 	u64 has_locks;        // a server held a file lock at the dump
+	u64 has_looked;       // a server has looked up a path, or listed a directory
+	u64 has_changed;      // a command may have changed a file, even if only for a moment
 	u64 streams[STREAMS]; // the inodes of the pipes between init and servers
 };
-_Static_assert(sizeof(struct touch_watch) == 8 * (4 + STREAMS), "mirrored in touches.rs");
+_Static_assert(sizeof(struct touch_watch) == 8 * (6 + STREAMS), "mirrored in touches.rs");
 
 // By the inode of the pid namespace.
 struct {
@@ -186,7 +190,17 @@ static __always_inline u32 judge_entry(const struct call *call)
 	case IOCTL:
 		return judge_ioctl(call->args[1]);
 	case CLONE:
-		return call->args[0] & CLONE_THREAD ? NONE : BY_CALL;
+		return call->args[0] & CLONE_THREAD ? NONE : BY_PROCESS;
+	case PROCESS:
+		return BY_PROCESS;
+	case CHANGE:
+	case CHANGE_AT:
+	case CHANGE_OTHER:
+		call->watch->has_changed = 1;
+		return call->role == SERVER ? BY_FILE : NONE;
+	case LOOK:
+		note_look(call, file_at(call, call->args[0]));
+		return NONE;
 	case OWN_TASK:
 		return (u32)call->args[0] ? BY_CALL : NONE;
 	case ACCEPT:
@@ -201,8 +215,14 @@ static __always_inline u32 judge_entry(const struct call *call)
 
 static __always_inline u32 judge_open_exit(const struct call *call, u64 flags, s64 result)
 {
+	struct file *file = result >= 0 ? file_at(call, result) : 0;
+
+	if (call->role == SERVER)
+		note_look(call, file);
+	else if (flags & (O_ACCMODE | O_CREATE_OR_TRUNCATE) && type_of(file) == S_IFREG)
+		call->watch->has_changed = 1;
 	if (result >= 0)
-		return judge_opened(call, file_at(call, result));
+		return judge_opened(call, file);
 	switch (-result) {
 	case ENOENT:
 	case EACCES:
@@ -232,9 +252,11 @@ static __always_inline u32 judge_exit(const struct call *call, s64 result)
 	case OPEN_AT:
 		return judge_open_exit(call, call->args[2], result);
 	case PATH: // here, since the kernel has paged the path in by now
-		return judge_path(call, call->args[0]);
+	case CHANGE:
+		return judge_lookup(call, 0, call->args[0]);
 	case PATH_AT:
-		return judge_path(call, call->args[1]);
+	case CHANGE_AT:
+		return judge_lookup(call, file_at(call, call->args[0]), call->args[1]);
 	case FUTEX: // it has woken a waiter that may be in another process
 		return result > 0 && !(call->args[1] & FUTEX_PRIVATE) ? BY_CALL : NONE;
 	}

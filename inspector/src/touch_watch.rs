@@ -67,13 +67,23 @@ impl TouchWatch {
     /// Describes the first touch that the probes saw, or a reason to doubt them.
     #[must_use]
     pub fn find_touch(&self) -> Option<String> {
-        lock(&self.probes).find_touch(self.ticket)
+        lock(&self.probes).find_touch(self.ticket, false)
+    }
+
+    /// Does the same for a caller that has found changed files, which the host may have written.
+    #[must_use]
+    pub fn find_touch_by_files(&self) -> Option<String> {
+        lock(&self.probes).find_touch(self.ticket, true)
     }
 
     /// Describes a change of dumped state that others can reach. Call [`Self::find_touch`] after
     /// the observation too: a server may have consumed a change.
     #[must_use]
     pub fn find_change(&self, now: &Observation) -> Option<String> {
+        // Init is no server.
+        if now.tasks.living().difference(&self.servers).count() > 1 {
+            return Some("a new process lives on".into());
+        }
         if now.around.count_mount_namespaces() > 1 || !now.memory.same_as(&self.memory) {
             return Some("a memory file system may have changed".into());
         }

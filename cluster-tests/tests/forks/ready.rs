@@ -125,6 +125,22 @@ fn harmed_or_unlike_instance_is_not_taken_and_memory_comes_first() {
 }
 
 #[test]
+fn stock_outlasts_a_refused_fork_and_ends_with_a_resize_or_a_move() {
+    let fleet = Fleet::new(2);
+    let host = fleet.host(0);
+    run(host, "sandbox create a --image small --host host-0");
+    run(host, "checkpoint ready a @1 --forks 1 --ttl 1h");
+    assert_ne!(host.cli("fork a a --checkpoint @1".split(' ')).code, 0);
+    let count = || run(host, "checkpoint ready a @1")["forks"].clone();
+    wait_until("the stock is full again", || count() == 1);
+    run(host, "sandbox resize a --cpus 1");
+    assert_eq!(count(), 0);
+    run(host, "checkpoint ready a @1 --forks 1 --ttl 1h");
+    run(host, "sandbox move a host-1");
+    wait_until("the host is empty", || count_instances(host) == 0);
+}
+
+#[test]
 #[ignore = "waits for a lease and for timers: ops/test --long"]
 fn instance_stays_frozen_over_a_lapse_and_goes_with_its_checkpoint_or_its_time() {
     let fleet = Fleet::new(1);

@@ -30,6 +30,14 @@ enum Rule {
     /// Free if the first argument is 0, which names the caller.
     OwnTask,
     Futex,
+    /// These change a file that a path in their first or second argument names, or another file.
+    Change,
+    ChangeAt,
+    ChangeOther,
+    /// Reads the entries or the attributes of an open file.
+    Look,
+    /// Always a touch: a process begins or ends.
+    Process,
 }
 
 type Rules = &'static [(Rule, &'static [c_long])];
@@ -70,8 +78,21 @@ const OF_BOTH: Rules = &[
     (Rule::Never, &[
         SYS_close, SYS_dup, SYS_eventfd2, SYS_fadvise64, SYS_fdatasync, SYS_fstat, SYS_fstatfs,
         SYS_fsync, SYS_getdents, SYS_getdents64, SYS_getpeername, SYS_getsockname, SYS_getsockopt,
-        SYS_lseek, SYS_pipe, SYS_pipe2, SYS_pread64, SYS_preadv, SYS_socketpair, SYS_statfs,
+        SYS_lseek, SYS_pipe, SYS_pipe2, SYS_pread64, SYS_preadv, SYS_socketpair,
         SYS_sync_file_range,
+    ]),
+    (Rule::Path, &[SYS_access, SYS_lstat, SYS_readlink, SYS_stat, SYS_statfs]),
+    (Rule::PathAt, &[SYS_faccessat, SYS_faccessat2, SYS_newfstatat, SYS_readlinkat, SYS_statx]),
+    (Rule::Change, &[
+        SYS_chmod, SYS_chown, SYS_lchown, SYS_link, SYS_lsetxattr, SYS_mkdir, SYS_removexattr,
+        SYS_rename, SYS_rmdir, SYS_setxattr, SYS_unlink, SYS_utime, SYS_utimes,
+    ]),
+    (Rule::ChangeAt, &[
+        SYS_fchmodat, SYS_fchownat, SYS_linkat, SYS_mkdirat, SYS_renameat, SYS_renameat2,
+        SYS_unlinkat, SYS_utimensat,
+    ]),
+    (Rule::ChangeOther, &[
+        SYS_fchmod, SYS_fchown, SYS_fremovexattr, SYS_fsetxattr, SYS_symlink, SYS_symlinkat,
     ]),
     (Rule::Send, &[SYS_sendmmsg, SYS_sendmsg, SYS_sendto]),
     (Rule::Socket, &[SYS_socket]),
@@ -89,37 +110,25 @@ const OF_COMMANDS: Rules = &[
     // A command inherits no descriptor of a server, so the calls that give it one are judged.
     (Rule::Never, &[
         SYS_close_range, SYS_copy_file_range, SYS_dup2, SYS_dup3, SYS_fallocate, SYS_fchdir,
-        SYS_fchmod, SYS_fchown, SYS_fgetxattr, SYS_flistxattr, SYS_fremovexattr, SYS_fsetxattr,
-        SYS_ftruncate, SYS_ioctl, SYS_pwrite64, SYS_pwritev, SYS_read, SYS_readv, SYS_recvfrom,
-        SYS_recvmsg, SYS_sendfile, SYS_setsockopt, SYS_shutdown, SYS_splice, SYS_write, SYS_writev,
+        SYS_fgetxattr, SYS_flistxattr, SYS_ftruncate, SYS_ioctl, SYS_pwrite64, SYS_pwritev,
+        SYS_read, SYS_readv, SYS_recvfrom, SYS_recvmsg, SYS_sendfile, SYS_setsockopt, SYS_shutdown,
+        SYS_splice, SYS_write, SYS_writev,
     ]),
     // Its processes
     (Rule::Never, &[
         SYS_capset, SYS_clone, SYS_exit_group, SYS_fork, SYS_setgid, SYS_setgroups, SYS_setpgid,
         SYS_setregid, SYS_setresgid, SYS_setresuid, SYS_setreuid, SYS_setrlimit, SYS_setsid,
-        SYS_setuid, SYS_sync, SYS_syncfs, SYS_vfork, SYS_execve, SYS_symlink, SYS_symlinkat,
+        SYS_setuid, SYS_sync, SYS_syncfs, SYS_vfork, SYS_execve,
     ]),
-    // The capture finds their changes of files.
-    (Rule::Path, &[
-        SYS_access, SYS_chdir, SYS_chmod, SYS_chown, SYS_getxattr, SYS_lchown, SYS_lgetxattr,
-        SYS_link, SYS_listxattr, SYS_llistxattr, SYS_lsetxattr, SYS_lstat, SYS_mkdir, SYS_readlink,
-        SYS_removexattr, SYS_rename, SYS_rmdir, SYS_setxattr, SYS_stat, SYS_unlink, SYS_utime,
-        SYS_utimes,
-    ]),
-    (Rule::PathAt, &[
-        SYS_faccessat, SYS_faccessat2, SYS_fchmodat, SYS_fchownat, SYS_linkat, SYS_mkdirat,
-        SYS_newfstatat, SYS_readlinkat, SYS_renameat, SYS_renameat2, SYS_statx, SYS_unlinkat,
-        SYS_utimensat,
-    ]),
+    (Rule::Path, &[SYS_chdir, SYS_getxattr, SYS_lgetxattr, SYS_listxattr, SYS_llistxattr]),
 ];
 
 #[rustfmt::skip]
 const OF_SERVERS: Rules = &[
-    // A restored server asks again. A command cannot use System V objects without a report.
-    (Rule::Never, &[
-        SYS_access, SYS_faccessat, SYS_faccessat2, SYS_lstat, SYS_newfstatat, SYS_readlink,
-        SYS_readlinkat, SYS_stat, SYS_statx, SYS_msgrcv, SYS_msgsnd, SYS_semop, SYS_semtimedop,
-    ]),
+    // A command cannot use System V objects without a report.
+    (Rule::Never, &[SYS_msgrcv, SYS_msgsnd, SYS_semop, SYS_semtimedop]),
+    (Rule::Look, &[SYS_fstat, SYS_getdents, SYS_getdents64]),
+    (Rule::Process, &[SYS_execve, SYS_exit_group, SYS_fork, SYS_vfork]),
     // Thread pools and shared locks use these. They pass no data.
     (Rule::Never, &[SYS_futex, SYS_sched_getattr, SYS_sched_setattr, SYS_setpriority]),
     (Rule::Read, &[SYS_read, SYS_readv, SYS_recvfrom, SYS_recvmmsg, SYS_recvmsg]),

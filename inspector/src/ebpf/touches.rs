@@ -27,7 +27,9 @@ const MAX_STREAMS: usize = 64;
 const FAILED: &str = "cannot watch the servers";
 
 /// `struct touch_watch`.
-type WatchValue = [u64; 4 + MAX_STREAMS];
+type WatchValue = [u64; 6 + MAX_STREAMS];
+const HAS_LOOKED: usize = 4;
+const HAS_CHANGED: usize = 5;
 
 /// The facts of a dump that the programs need.
 pub(crate) struct DumpedServers {
@@ -84,11 +86,11 @@ impl TouchProbes {
             let text = format!("they have more than {MAX_STREAMS} streams");
             return Err(InspectorError::lacking(text));
         }
-        let mut value: WatchValue = [0; 4 + MAX_STREAMS];
+        let mut value: WatchValue = [0; 6 + MAX_STREAMS];
         value[1] = servers.youngest_ns;
         value[2] = servers.init.into();
         value[3] = servers.has_locks.into();
-        value[4..][..servers.streams.len()].copy_from_slice(&servers.streams);
+        value[6..][..servers.streams.len()].copy_from_slice(&servers.streams);
         self.serial += 1;
         let ticket = TouchTicket {
             pid_ns: servers.pid_ns,
@@ -114,14 +116,19 @@ impl TouchProbes {
     }
 
     /// Describes the first touch since the start of a watch, or the reason for doubt.
-    pub(crate) fn find_touch(&self, ticket: TouchTicket) -> Option<String> {
+    pub(crate) fn find_touch(&self, ticket: TouchTicket, has_new_files: bool) -> Option<String> {
         let is_live = self.live.get(&ticket.pid_ns) == Some(&ticket);
-        let value = self.watches.get(&ticket.pid_ns, 0).ok().filter(|_| is_live);
-        match value.map(|value| value[0]) {
-            None => Some("the watch has ended".into()),
-            Some(0) if self.count_skipped_hooks().ok() == Some(ticket.skipped_hooks) => None,
-            Some(0) => Some("the kernel skipped a hook".into()),
-            Some(touch) => Some(describe_touch(touch)),
+        let Some(value) = self.watches.get(&ticket.pid_ns, 0).ok().filter(|_| is_live) else {
+            return Some("the watch has ended".into());
+        };
+        if value[0] != 0 {
+            Some(describe_touch(value[0]))
+        } else if value[HAS_LOOKED] != 0 && (value[HAS_CHANGED] != 0 || has_new_files) {
+            Some("a server looks at files, and may have seen a change".into())
+        } else if self.count_skipped_hooks().ok() != Some(ticket.skipped_hooks) {
+            Some("the kernel skipped a hook".into())
+        } else {
+            None
         }
     }
 
@@ -169,11 +176,12 @@ fn describe_touch(touch: u64) -> String {
         2 => "may have changed a file",
         3 => "used a pipe or a terminal",
         4 => "used a socket",
-        5 => "read events of watched files",
+        5 => "asked for events of watched files",
         6 => "looked at processes in /proc",
         7 => return format!("{actor} sent signal {number}"),
         8 => "used a file lock",
-        _ => return format!("{actor} made system call {number}"),
+        9 => "started or ended a process",
+        _ => "made a call that is not known to be harmless",
     };
     format!("{actor} {act} (system call {number})")
 }

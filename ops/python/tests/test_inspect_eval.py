@@ -9,7 +9,7 @@ from inspect_ai.model import ModelOutput, ModelUsage, get_model
 from inspect_ai.util._restic import resolver
 from inspect_task import keep_number
 
-from tidepool.adapters.inspect_ai import TidepoolEnvironment
+from tidepool.adapters.inspect_ai import TidepoolEnvironment, skips_untouched_servers
 
 SET = "tmux new -d bash --norc; tmux send 'x=21; tmux wait -S set' Enter; tmux wait set"
 DOUBLE = "tmux send 'echo $((x *= 2)) >/x; tmux wait -S got' Enter && tmux wait got && cat /x"
@@ -71,3 +71,13 @@ def test_sample_without_checkpoints_leaves_no_sandbox(client, tmp_path, monkeypa
     [log] = inspect_ai.eval(task, model="mockllm/model", log_dir=str(tmp_path))
     assert log.status == "success", log.error
     assert list_samples(client) == []
+
+
+def test_variable_for_untouched_servers_takes_the_usual_words_and_refuses_others(monkeypatch):
+    name = "TIDEPOOL_SKIP_UNTOUCHED_SERVERS"
+    for word, is_on in {"1": True, "true": True, "0": False, "off": False, "": False}.items():
+        monkeypatch.setenv(name, word)
+        assert skips_untouched_servers() is is_on
+    monkeypatch.setenv(name, "maybe")
+    with pytest.raises(ValueError, match=name):
+        skips_untouched_servers()

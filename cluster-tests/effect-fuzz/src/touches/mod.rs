@@ -19,7 +19,7 @@ use tidepool_proto::turn::ExitStatus;
 
 use crate::recover::STOP;
 use crate::rng::Rng;
-use ways::{Act, COUNTED, HARMLESS, PYTHON_PRELUDE, UNCOUNTED};
+use ways::{Act, COUNTED, FLEETING_CHANGES, HARMLESS, PYTHON_PRELUDE, UNCOUNTED};
 
 /// The name of the sandbox, and the key of its server's command.
 const NAME: &str = "server";
@@ -27,6 +27,9 @@ const NAME: &str = "server";
 const PATIENCE: Duration = Duration::from_secs(60);
 /// If so many harmless turns in a row dump, the option does not work.
 const MAX_NEEDLESS_DUMPS: usize = 20;
+
+/// The server's timer slack while it has no order. An order is its name modulo this number.
+const NO_ORDER: u32 = 50021;
 
 /// Counts of the work done in a run.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize)]
@@ -131,7 +134,7 @@ impl<'a> SeedRun<'a> {
         self.act(act)?;
         self.count += raise;
         self.wait_for_count()?;
-        if !matches!(act, Act::Shell(_) | Act::Python(_)) {
+        if !matches!(act, Act::Shell(_) | Act::Python(_) | Act::Poll(_)) {
             // This touch may have come between two turns.
             self.run_shell("true")?;
         }
@@ -141,7 +144,7 @@ impl<'a> SeedRun<'a> {
             self.await_order("open")?;
         } else if self.rng.one_in(8) {
             self.reach_kept_dump()?;
-            self.await_order("thread")?;
+            self.give_order("thread")?;
         }
         self.reach_kept_dump()?;
         if self.rng.one_in(6) {
@@ -190,9 +193,11 @@ impl<'a> SeedRun<'a> {
                 let script = format!("{PYTHON_PRELUDE}{script}");
                 self.run_turn(&["python3", "-BISc", &script]).map(drop)
             }
-            Act::Order(order) => {
-                let script = format!("ln -sfn \"{order} $1\" orders/next");
-                self.run_shell(&script).map(drop)
+            Act::Order(order) => self.give_order(order),
+            Act::Poll(order) => {
+                self.give_order(order)?;
+                let script = *self.rng.pick(FLEETING_CHANGES);
+                self.run_shell(script).map(drop)
             }
             Act::ChangeClosedFile => {
                 self.await_order("close")?;
@@ -213,8 +218,27 @@ impl<'a> SeedRun<'a> {
         }
     }
 
-    fn await_order(&mut self, order: &'static str) -> Result<()> {
-        self.act(Act::Order(order))?;
+    /// Returns when the server has followed the order.
+    fn give_order(&self, order: &str) -> Result<()> {
+        let slack = format!("/proc/{}/timerslack_ns", self.pid);
+        let wait_for_rest = || {
+            let since = Instant::now();
+            while std::fs::read_to_string(&slack)?.trim().parse() != Ok(NO_ORDER) {
+                ensure!(since.elapsed() < PATIENCE, "the server takes no orders");
+                std::thread::sleep(Duration::from_millis(2));
+            }
+            Ok(())
+        };
+        // A restore gives the server the default slack.
+        wait_for_rest()?;
+        let add = |sum: u32, byte: u8| (sum * 256 + u32::from(byte)) % NO_ORDER;
+        std::fs::write(&slack, order.bytes().fold(0, add).to_string())?;
+        wait_for_rest()
+    }
+
+    /// Gives an order that the server counts.
+    fn await_order(&mut self, order: &str) -> Result<()> {
+        self.give_order(order)?;
         self.count += 1;
         self.wait_for_count()
     }

@@ -7,8 +7,10 @@ pub(super) enum Act {
     Shell(&'static str),
     /// A script that follows [`PYTHON_PRELUDE`].
     Python(&'static str),
-    /// The server finds this order in a file that it polls.
+    /// The server does this by itself.
     Order(&'static str),
+    /// The server looks at files in this way, and a command runs one of [`FLEETING_CHANGES`].
+    Poll(&'static str),
     /// The server closes a file of its dump, which a command then changes.
     ChangeClosedFile,
     /// These three come through the API.
@@ -17,7 +19,7 @@ pub(super) enum Act {
     Signal,
 }
 
-use Act::{Order, Python, Shell};
+use Act::{Order, Poll, Python, Shell};
 
 pub(super) const PYTHON_PRELUDE: &str = "
 import os, mmap
@@ -36,6 +38,14 @@ pub(super) const HARMLESS: &[&str] = &[
     "mkdir -p tree; echo >tree/$1",
     "sleep 9 & kill $!; wait",
     "bash -c :",
+];
+
+/// Changes that only a server can have seen. The server holds none of these files.
+pub(super) const FLEETING_CHANGES: &[&str] = &[
+    "echo $1 >/tmp/task; rm /tmp/task",
+    "mkdir /tmp/task; rmdir /tmp/task",
+    "ln -s $1 /tmp/task; rm /tmp/task",
+    "echo $1 >/tmp/setting; echo >/tmp/setting",
 ];
 
 /// Touches that raise the server's count.
@@ -93,4 +103,11 @@ pub(super) const UNCOUNTED: &[Act] = &[
     Python("import ctypes; assert ctypes.CDLL(None).ptrace(0x4206, pid, 0, 0) == 0 # SEIZE"),
     Shell("if [ -e sleeper ]; then kill $(cat sleeper); fi; sleep 1d & echo $! >sleeper"),
     Act::ChangeClosedFile,
+    Poll("stat"),
+    Poll("access"),
+    Poll("readlink"),
+    Poll("miss"),
+    Poll("read"),
+    Poll("list"),
+    Poll("fstat"),
 ];

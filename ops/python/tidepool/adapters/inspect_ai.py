@@ -22,7 +22,7 @@ from inspect_ai.util import (
     sandboxenv,
 )
 from inspect_ai.util import SandboxEnvironmentLimits as Limits
-from pydantic import BaseModel
+from pydantic import BaseModel, TypeAdapter
 
 from .. import AsyncClient, AsyncSandbox, InvalidError, UnavailableError
 from ..records import Json
@@ -47,7 +47,8 @@ _images_by_task: dict[str, ServiceImages] = {}
 
 def skips_untouched_servers() -> bool:
     """A Dockerfile or a Compose file has no place for this option."""
-    return os.getenv("TIDEPOOL_SKIP_UNTOUCHED_SERVERS") == "1"
+    name = "TIDEPOOL_SKIP_UNTOUCHED_SERVERS"
+    return TypeAdapter(bool, config={"title": name}).validate_python(os.getenv(name) or False)
 
 
 class TidepoolConfig(BaseModel, frozen=True, extra="forbid"):

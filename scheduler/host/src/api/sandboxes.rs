@@ -11,8 +11,8 @@ use axum::{Extension, Json};
 use futures::StreamExt;
 use serde::Serialize;
 use tidepool_host_client::{ACTOR, calls};
+use tidepool_proto::TurnNo;
 use tidepool_proto::api::*;
-use tidepool_proto::{ErrorReason, TurnNo};
 use tidepool_runtime::SignalScope;
 use tokio::sync::mpsc;
 use utoipa::ToSchema;
@@ -26,7 +26,7 @@ use super::responses::{BYTES, Done, LINES, MAX_CREATION, stream_events, stream_w
 use super::strict::Strict;
 use crate::cluster::exec::ExecRelay;
 use crate::cluster::prefetch;
-use crate::cluster::search::{ask_chosen, find_roomier_host};
+use crate::cluster::search::{ask_chosen, find_other_host};
 use crate::error::{HostError, Result};
 use crate::host::{Host, listing};
 use crate::membership::peers::FORWARDED;
@@ -538,8 +538,8 @@ async fn restore_sandbox(
             (Restore::new(&host, &sandbox, report.clone()).run(request.clone())).await
         };
         if may_pass_on
-            && (restored.as_ref()).is_err_and(|e| e.reason == Some(ErrorReason::NoRoom))
-            && let Some(target) = find_roomier_host(&host, &sandbox, &request).await
+            && let Err(e) = &restored
+            && let Some(target) = find_other_host(&host, &sandbox, &request, e).await
         {
             let call = calls::restore_sandbox(&sandbox.id.to_string(), &request);
             return ask_chosen(&host, &target, call, &[(ACTOR, &actor.name)], &report).await;
@@ -561,12 +561,22 @@ async fn roll_back(
     State(host): WithHost,
     actor: Actor,
     Path(name): Path<String>,
+    headers: HeaderMap,
     Json(request): Json<RestoreRequest>,
 ) -> Response {
+    let may_pass_on = !headers.contains_key(FORWARDED);
     stream_work(|report| async move {
         let sandbox = host.sandboxes.find(&name)?;
-        let restore = Restore::new(&host, &sandbox, report);
-        let restored = restore.roll_back(request).await?;
+        let restore = Restore::new(&host, &sandbox, report.clone());
+        let restored = restore.roll_back(request.clone()).await;
+        if may_pass_on
+            && let Err(e) = &restored
+            && let Some(target) = find_other_host(&host, &sandbox, &request, e).await
+        {
+            let call = calls::roll_back(&sandbox.id.to_string(), &request);
+            return ask_chosen(&host, &target, call, &[(ACTOR, &actor.name)], &report).await;
+        }
+        let restored = restored?;
         let event = actor.restored("sandbox.rolled_back", &restored);
         host.events.record(event).await;
         Ok(restored)
@@ -599,7 +609,8 @@ async fn roll_back_strictly(
     host: WithHost,
     actor: Actor,
     name: Path<String>,
+    headers: HeaderMap,
     Json(request): Json<Strict<RestoreRequest>>,
 ) -> Result<Response> {
-    Ok(roll_back(host, actor, name, Json(request.into_known()?)).await)
+    Ok(roll_back(host, actor, name, headers, Json(request.into_known()?)).await)
 }

@@ -143,6 +143,8 @@ impl Departure<'_> {
             }
         }
         note_cut_requests(host, sandbox);
+        host.ready
+            .discard_all_of(sandbox.id, "the sandbox has moved");
         // The new host fetches the last checkpoint while the processes end here, and need not wait
         // for the rest of the cleanup.
         let prepared = self.prepare_new_holder(Prefetch::EVERYTHING);

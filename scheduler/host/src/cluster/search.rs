@@ -281,12 +281,19 @@ async fn read_manifest(
     Some((id, manifest))
 }
 
-/// Finds another host that fits a restore for which this host has no memory.
-pub(crate) async fn find_roomier_host(
+/// Finds another host for a restore that this host has refused, since it is full or closed.
+pub(crate) async fn find_other_host(
     host: &Host,
     sandbox: &Sandbox,
     request: &RestoreRequest,
+    refusal: &HostError,
 ) -> Option<Placement> {
+    // The store gives its refusal of a claim no reason.
+    let is_closed =
+        refusal.kind == ErrorKind::Conflict && refusal.message.ends_with("takes no sandboxes");
+    if !is_closed && refusal.reason != Some(ErrorReason::NoRoom) {
+        return None;
+    }
     let wanted = (request.checkpoint.as_deref(), request.files_only);
     let (_, manifest) = read_manifest(host, sandbox, wanted).await?;
     let mut demand = host.describe_stored(sandbox, &manifest);

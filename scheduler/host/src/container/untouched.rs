@@ -104,7 +104,11 @@ impl CaptureContext<'_> {
             if activity.dirtied || activity.process_events {
                 return refuse("the sandbox changed while its files were read");
             }
-            if let Some(touch) = dump.watch.find_touch() {
+            let touch = match read.changes.as_deref() {
+                Some([]) => dump.watch.find_touch(),
+                _ => dump.watch.find_touch_by_files(),
+            };
+            if let Some(touch) = touch {
                 return refuse(&touch);
             }
             files = Some(Box::new(read));

@@ -98,6 +98,9 @@ pub(crate) async fn fork_sandbox(
     let fork = match registered {
         Ok(fork) => fork,
         Err(e) => {
+            if let Some((claim, _)) = ready {
+                host.ready.replace(&claim, &parent);
+            }
             // The name may be taken by an earlier try of this request. Otherwise this fails.
             let made = find_made(host, &request.name, origin.as_ref(), e).await?;
             let mut info = describe_repeated(describe_complete(host, &made).await?, since)?;

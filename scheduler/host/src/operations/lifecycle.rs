@@ -143,7 +143,7 @@ async fn remove_writer(host: &Host, sandbox: &Sandbox) -> Result<()> {
 
 async fn remove_ready_instances(host: &Host, sandbox: &Sandbox) {
     let why = "the sandbox was stopped or removed";
-    let removal = host.ready.discard_if(why, |own| own.sandbox == sandbox.id);
+    let removal = host.ready.discard_all_of(sandbox.id, why);
     let _ = tokio::time::timeout(REMOVAL_TIME, removal.wait()).await;
 }
 

@@ -115,6 +115,10 @@ async fn store_limits(
     state: &TurnState,
     limits: SandboxLimits,
 ) -> Result<()> {
+    if limits != sandbox.limits() {
+        host.ready
+            .discard_all_of(sandbox.id, "the sandbox was resized");
+    }
     let updated = sandbox.update_record(&host.store, state.epoch, |record, _| {
         set_limits(&mut record.spec, limits);
     });

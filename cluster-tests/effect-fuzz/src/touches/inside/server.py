@@ -1,7 +1,8 @@
 """A server that ticks, and offers every way to be touched. `mod.rs` starts it.
 
 It counts the touches that reach it and the orders that it follows. Its name shows that count to
-the host, which can read the name without touching the server.
+the host, which can read the name without touching the server. Orders come as a change of its timer
+slack, which is no touch either.
 """
 
 import ctypes
@@ -14,11 +15,13 @@ import socket
 import subprocess
 import threading
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
 TICK_S = 0.01
 IN_CREATE, IN_CLOSE_WRITE, IPC_CREAT, PR_SET_NAME, PR_SET_PTRACER = 0x100, 8, 0o1000, 15, 0x59616D61
+PR_SET_TIMERSLACK, PR_GET_TIMERSLACK = 29, 30
+# The slack without an order. `mod.rs` has this number too.
+NO_ORDER = 50021
 libc = ctypes.CDLL(None)
 libc.shmat.restype = ctypes.c_void_p
 
@@ -42,7 +45,8 @@ def bind(address: str | tuple[str, int], kind: socket.SocketKind) -> socket.sock
 
 class Server:
     def __init__(self) -> None:
-        self.count, self.last_order = 0, ""
+        self.count = 0
+        self.spool = os.open("spool", os.O_RDONLY)
         self.open_inputs()
         self.open_memory()
         self.log, self.closed, self.lock = create("log"), create("closed"), create("lock")
@@ -83,7 +87,9 @@ class Server:
         self.flags = [self.private, ctypes.c_uint8.from_address(segment)]
         self.flags += map(ctypes.c_uint8.from_buffer, (self.shm, share(memfd), share(removed)))
 
-    def follow(self, order: str, number: bytes) -> None:
+    def follow(self, order: int) -> None:
+        number = b"%d" % self.count
+
         def start_thread() -> None:
             thread = threading.Thread()
             thread.start()
@@ -97,8 +103,17 @@ class Server:
             os.close(self.closed)
             self.closed = create("closed")
 
-        acts: dict[str, Callable[[], object]] = {
+        harmless: dict[str, Callable[[], object]] = {
             "thread": start_thread,
+            "stat": lambda: os.path.exists("spool/task"),
+            "access": lambda: os.access("spool/task", os.R_OK),
+            "readlink": lambda: os.readlink("pipe"),
+            "miss": lambda: libc.open(b"spool/task", os.O_RDONLY),
+            "read": lambda: os.close(os.open("facts", os.O_RDONLY)),
+            "list": lambda: libc.getdents64(self.spool, ctypes.create_string_buffer(99), 99),
+            "fstat": lambda: os.fstat(self.spool),
+        }
+        counted: dict[str, Callable[[], object]] = {
             "close": close_file,
             "open": open_file,
             "append": lambda: os.write(self.log, number),
@@ -111,7 +126,10 @@ class Server:
             "spawn": lambda: subprocess.call("true"),
             "lock": lambda: fcntl.flock(self.lock, fcntl.LOCK_EX),
         }
-        acts[order]()
+        for name, act in (harmless | counted).items():
+            if int.from_bytes(name.encode(), "big") % NO_ORDER == order:
+                act()
+                self.count += name in counted
 
     def tick(self) -> None:
         libc.prctl(PR_SET_NAME, b"count %d" % self.count)
@@ -130,15 +148,12 @@ class Server:
         # Traffic among servers is no touch.
         self.own_pair[0].send(b"x")
         self.own_pair[1].recv(1)
-        with suppress(FileNotFoundError):
-            # A link needs no descriptor, which would count as a held file.
-            if (order := os.readlink("orders/next")) != self.last_order:
-                name, number = order.split()
-                self.follow(name, number.encode())
-                self.last_order, self.count = order, self.count + 1
+        if (order := libc.prctl(PR_GET_TIMERSLACK)) != NO_ORDER:
+            self.follow(order)
+            libc.prctl(PR_SET_TIMERSLACK, NO_ORDER)
 
 
-os.makedirs("/w/orders")
+os.makedirs("/w/spool")
 os.chdir("/w")
 server = Server()
 while True:

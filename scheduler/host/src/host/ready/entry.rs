@@ -236,7 +236,7 @@ impl Phase {
 
 /// The right to start a ready instance. Dropping the claim removes the instance.
 pub(crate) struct Claim {
-    entry: Arc<Entry>,
+    pub(super) entry: Arc<Entry>,
     /// The time for which the instance has been ready.
     pub(crate) waited_ms: u64,
 }

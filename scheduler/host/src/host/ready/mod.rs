@@ -158,6 +158,15 @@ impl ReadyInstances {
         }
     }
 
+    /// Orders a new instance for a requested instance that a refused fork has claimed. The store
+    /// may know the claimed instance's id, so that instance cannot serve another fork.
+    pub(crate) fn replace(self: &Arc<Self>, claim: &Claim, parent: &Sandbox) {
+        let (order, term) = (&claim.entry.order, claim.entry.term());
+        if term.is_requested {
+            let _ = self.add(&mut self.entries.lock(), order, parent, term);
+        }
+    }
+
     /// Lets exactly `count` instances of an order's source wait. For a rollback, the caller holds
     /// the turn state of the sandbox, which runs here.
     pub(crate) fn set_stock(
@@ -311,6 +320,11 @@ impl ReadyInstances {
         entries.iter().for_each(|entry| entry.discard(why));
         entries.retain(|entry| entry.ending.is_cancelled());
         Removal(entries)
+    }
+
+    /// Discards the instances of all checkpoints of a sandbox.
+    pub(crate) fn discard_all_of(&self, id: SandboxId, why: &str) -> Removal {
+        self.discard_if(why, |own| own.sandbox == id)
     }
 
     /// Frees the name that the next instance of a sandbox takes, unless a claim has that name.

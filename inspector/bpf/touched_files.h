@@ -160,9 +160,8 @@ static __always_inline u32 judge_path(const struct call *call, u64 path)
 	return start[6] >= '0' && start[6] <= '9' ? BY_PROC : NONE;
 }
 
-// Notes that a server has learned about a file, or about an unknown file if that is null. No
-// command can change the kernel's own files without a report.
-static __always_inline void note_look(const struct call *call, struct file *file)
+// These files carry nothing from a command to a server without a report.
+static __always_inline int is_of_kernel(struct file *file)
 {
 	switch (magic_of(file)) {
 	case PROC_SUPER_MAGIC:
@@ -171,9 +170,23 @@ static __always_inline void note_look(const struct call *call, struct file *file
 	case CGROUP2_SUPER_MAGIC:
 	case PIPEFS_MAGIC:
 	case SOCKFS_MAGIC:
-		return;
+		return 1;
 	}
-	call->watch->has_looked = 1;
+	return 0;
+}
+
+// In these two, null stands for any file.
+static __always_inline void note_look(const struct call *call, struct file *file)
+{
+	if (!is_of_kernel(file))
+		call->watch->has_looked = 1;
+}
+
+static __always_inline u32 judge_change(const struct call *call, struct file *file)
+{
+	if (!is_of_kernel(file))
+		call->watch->has_changed = 1;
+	return call->role == SERVER ? BY_FILE : NONE;
 }
 
 // An empty path names the open file `at`.

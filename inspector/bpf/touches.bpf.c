@@ -8,7 +8,7 @@
 enum role { COMMAND, SERVER, INIT };
 enum rule {
 	ALWAYS, NEVER, READ, WRITE, CLOSE, SEND, ACCEPT, SOCKET, CONNECT, OPEN, OPEN_AT, PATH, PATH_AT,
-	LOCK, FCNTL, IOCTL, CLONE, OWN_TASK, FUTEX, CHANGE, CHANGE_AT, CHANGE_OTHER, LOOK, PROCESS,
+	LOCK, FCNTL, IOCTL, CLONE, OWN_TASK, FUTEX, CHANGE, CHANGE_AT, CHANGE_OPEN, LOOK, PROCESS,
 };
 enum way {
 	NONE, BY_CALL, BY_FILE, BY_STREAM, BY_SOCKET, BY_WATCH, BY_PROC, BY_SIGNAL, BY_LOCK, BY_PROCESS,
@@ -195,9 +195,9 @@ static __always_inline u32 judge_entry(const struct call *call)
 		return BY_PROCESS;
 	case CHANGE:
 	case CHANGE_AT:
-	case CHANGE_OTHER:
-		call->watch->has_changed = 1;
-		return call->role == SERVER ? BY_FILE : NONE;
+		return judge_change(call, 0);
+	case CHANGE_OPEN:
+		return judge_change(call, file_at(call, call->args[0]));
 	case LOOK:
 		note_look(call, file_at(call, call->args[0]));
 		return NONE;
@@ -220,7 +220,7 @@ static __always_inline u32 judge_open_exit(const struct call *call, u64 flags, s
 	if (call->role == SERVER)
 		note_look(call, file);
 	else if (flags & (O_ACCMODE | O_CREATE_OR_TRUNCATE) && type_of(file) == S_IFREG)
-		call->watch->has_changed = 1;
+		judge_change(call, file);
 	if (result >= 0)
 		return judge_opened(call, file);
 	switch (-result) {

@@ -30,10 +30,10 @@ enum Rule {
     /// Free if the first argument is 0, which names the caller.
     OwnTask,
     Futex,
-    /// These change a file that a path in their first or second argument names, or another file.
+    /// These change a file that a path in their first or second argument names, or an open file.
     Change,
     ChangeAt,
-    ChangeOther,
+    ChangeOpen,
     /// Reads the entries or the attributes of an open file.
     Look,
     /// Always a touch: a process begins or ends.
@@ -85,15 +85,14 @@ const OF_BOTH: Rules = &[
     (Rule::PathAt, &[SYS_faccessat, SYS_faccessat2, SYS_newfstatat, SYS_readlinkat, SYS_statx]),
     (Rule::Change, &[
         SYS_chmod, SYS_chown, SYS_lchown, SYS_link, SYS_lsetxattr, SYS_mkdir, SYS_removexattr,
-        SYS_rename, SYS_rmdir, SYS_setxattr, SYS_unlink, SYS_utime, SYS_utimes,
+        SYS_rename, SYS_rmdir, SYS_setxattr, SYS_symlink, SYS_symlinkat, SYS_unlink, SYS_utime,
+        SYS_utimes,
     ]),
     (Rule::ChangeAt, &[
         SYS_fchmodat, SYS_fchownat, SYS_linkat, SYS_mkdirat, SYS_renameat, SYS_renameat2,
         SYS_unlinkat, SYS_utimensat,
     ]),
-    (Rule::ChangeOther, &[
-        SYS_fchmod, SYS_fchown, SYS_fremovexattr, SYS_fsetxattr, SYS_symlink, SYS_symlinkat,
-    ]),
+    (Rule::ChangeOpen, &[SYS_fchmod, SYS_fchown, SYS_fremovexattr, SYS_fsetxattr]),
     (Rule::Send, &[SYS_sendmmsg, SYS_sendmsg, SYS_sendto]),
     (Rule::Socket, &[SYS_socket]),
     (Rule::Connect, &[SYS_connect]),

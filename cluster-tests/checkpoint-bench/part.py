@@ -8,6 +8,8 @@ from pathlib import Path
 from api import Api
 from daemons import run_host
 from figures import Figures
+from launcher import wait_until
+from machine import flush_disk
 from workload import IMAGE
 
 # Parts that take milliseconds vary more, and can afford more rounds.
@@ -36,3 +38,9 @@ class Part:
         with run_host(self.binaries, self.directory / "host") as api:
             api.import_image(IMAGE, self.workload_root)
             yield api
+
+    def wait_for_calm(self, api: Api) -> None:
+        """The deletion of an earlier instance would slow down whichever start comes next."""
+        trash = api.socket_path.parent / "state/trash"
+        wait_until("the host has deleted removed files", lambda: not any(trash.iterdir()))
+        flush_disk(self.directory)

@@ -1,7 +1,7 @@
 """The part that returns to one checkpoint again and again, by forks and by rollbacks."""
 
 from launcher import wait_until
-from machine import BenchError, flush_disk, now_ms
+from machine import BenchError, now_ms
 from part import Part
 from workload import Heap, Server
 
@@ -16,7 +16,6 @@ def measure_series(part: Part) -> None:
         parent = Server.start(api, "parent", heap)
         for action in ("fork", "rollback") * part.rounds:
             checkpoint = parent.write(heap.written_pages).info["checkpoint"]
-            flush_disk(part.directory)
             time_series(part, parent, action, checkpoint)
 
 
@@ -28,6 +27,7 @@ def time_series(part: Part, parent: Server, action: str, checkpoint: str) -> Non
         is_ready = number >= COLD_STARTS
         if is_ready:
             wait_until("an instance is ready", lambda: bool(api.work(stock, {})[field]))
+        part.wait_for_calm(api)
         began_ms = now_ms()
         result = api.work(f"{url}/{action}", request)
         answered_ms = now_ms()

@@ -3,7 +3,7 @@
 import time
 from collections import Counter
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 
 from api import Api, Turn
 from daemons import run_host
@@ -13,8 +13,9 @@ from part import Part
 
 SERVERS = ["postgres", "vite", "chromium"]
 SESSION = Path(__file__).with_name("vite-session.txt")
-# Servers finish their start in the first turns.
 TURNS_PER_ROUND = 3
+# With the option, three rounds have to outlast the start of Chromium and the life of a dump.
+SKIPPING_TURNS_PER_ROUND = 12
 SESSION_THINKING_S = 3
 
 
@@ -39,9 +40,11 @@ def time_turns(part: Part, api: Api, name: str, *, skips: bool) -> float:
     """Returns the median of all turns, including those that dump in spite of the option."""
     figure = f"{'untouched' if skips else 'dumped'}_turn_{name}"
     start_program(api, name, skip_untouched_servers=skips)
-    turns = take_turns(api, name, [["true"]] * part.rounds * TURNS_PER_ROUND, THINKING_S)
+    count = part.rounds * (SKIPPING_TURNS_PER_ROUND if skips else TURNS_PER_ROUND)
+    turns = take_turns(api, name, [["true"]] * count, THINKING_S)
     for turn in turns:
         part.figures.add(f"{figure}_ms", turn.committed_ms - turn.began_ms)
+    part.figures.add(f"{figure}_mean_ms", mean(part.figures.samples[f"{figure}_ms"]))
     if skips:
         note_outcomes(part, figure, turns)
     check_restore_and_forget(api, name)

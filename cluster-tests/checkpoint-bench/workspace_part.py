@@ -10,7 +10,6 @@ from typing import Any
 
 from api import Api, Turn, require_cold
 from daemons import SeparateStore
-from launcher import wait_until
 from machine import BenchError, flush_disk, now_ms, sum_counters
 from part import SAVE_READS_S, Part
 
@@ -80,10 +79,7 @@ class Stopwatch:
 
     def time_start(self, figure: str, workspace: Workspace, action: str, **request: object) -> Any:
         """Times a restore or a fork until a command has read a file. Returns its result."""
-        # The deletion of an earlier instance would slow down whichever size comes next.
-        trash = self.api.socket_path.parent / "state/trash"
-        wait_until("the host has deleted removed files", lambda: not any(trash.iterdir()))
-        flush_disk(self.part.directory)
+        self.part.wait_for_calm(self.api)
         name, began_ms = f"workspace_{figure}_{workspace.size}", now_ms()
         result = self.api.work(f"sandboxes/{workspace.sandbox}/{action}", request)
         require_cold(result)
@@ -122,6 +118,8 @@ class Stopwatch:
         fork = result["sandbox"]["id"]
         self.time_row("row_after_learned", replace(workspace, sandbox=fork))
         self.time_work("learned", fork)
+        # Two forks are a series, whose ready instance would fetch its disk beside the next rounds.
+        self.api.work(f"sandboxes/{workspace.sandbox}/checkpoints/{checkpoint}/ready", {"forks": 0})
         self.api.forget(fork)
 
     def time_rollback(self, workspace: Workspace) -> None:

@@ -33,7 +33,7 @@ start_vm_host() {
     NO_COLOR=1 TIDEPOOL_VM_PROGRAMS=/input/vm /input/bin/tidepool-host --host-name "$1" \
         --state-dir "$PWD/$1" --socket "$PWD/$1.sock" --runc /input/bin/runc --probes walk \
         --store "$(awk '{print $NF; exit}' store.out)" --store-identity identity \
-        --domain-key domain.key --checkpoint-idle-after 0s "${@:2}" &
+        --criu /input/bin/criu --domain-key domain.key --checkpoint-idle-after 0s "${@:2}" &
     echo "$!" >"$1.pid"
     wait_for_start "$!" test -S "$1.sock"
 }

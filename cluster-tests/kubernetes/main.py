@@ -21,6 +21,7 @@ STEPS: list[Callable[[Steps], None]] = [
     Steps.install,
     platforms.closed_services,
     platforms.separate_store_nodes,
+    platforms.wrong_values,
     Steps.upgrade,
     platforms.upgrade_with_store_pod_down,
     Steps.deleted_pod,

@@ -82,6 +82,26 @@ def separate_store_nodes(steps: Steps) -> None:
     expect_failure("share a node", lambda: cluster.run_shell(0, unasked))
 
 
+def wrong_values(steps: Steps) -> None:
+    def upgrade(values: str) -> str:
+        return steps.cluster.run_shell(0, f"{UPGRADE} --dry-run=server --set '{values}'")
+
+    for values, cause in {
+        "anchor.maxWaitSeconds=15m": "integer",
+        "anchor.maxWaitSeconds=-5": "minimum",
+        "host.privateRanges={2001:db8::/32}": "pattern",
+        "host.isolation=microvm": "must be one of",
+        "host.sandboxMemory=48": "minimum",
+        "host.requireCheck=yes": "boolean",
+        "store.replicas=1": "no majority",
+    }.items():
+        expect_failure(cause, partial(upgrade, values))
+    notes = upgrade("host.privateRange=x,host.sandboxMemory=2Gi,host.resources.requests.memory=1Gi")
+    expect_text("no value host.privateRange,", notes)
+    expect_text("has to include host.sandboxMemory", notes)
+    expect("the warnings", 2, notes.count("WARNING"))
+
+
 def stop_store_pod(cluster: Cluster, number: int) -> None:
     cluster.kubectl(f"set image pod/tidepool-store-{number} store=localhost/tidepool:none")
     cluster.kubectl(f"wait --for condition=Ready=false --timeout 5m pod/tidepool-store-{number}")

@@ -24,7 +24,7 @@ fn read_state(host: &TestHost, sandbox: &str) -> Value {
 
 #[test]
 fn check_restores_a_sandbox_and_fits_on_one_screen() {
-    let checked = check_machine(&[]);
+    let checked = check_machine(&["--keep-disk=64MiB"]);
     assert_eq!(checked.code, 0, "{checked:?}");
     assert!(checked.stdout.contains("sandbox: restored"), "{checked:?}");
     let lines = checked.stdout.lines().chain(checked.stderr.lines());
@@ -45,6 +45,55 @@ fn check_fails_with_a_criu_that_only_knows_its_version() {
     );
 }
 
+#[test]
+fn check_names_options_that_do_not_fit_the_machine() {
+    let cases = [
+        ("--keep-disk=1000000GiB", "sandboxes have no space"),
+        ("--total-memory=48B", "only 48 bytes"),
+        ("--listen=203.0.113.77:7440", "an address of this machine"),
+        ("--outbound-ca=/none", "--outbound-ca: "),
+    ];
+    for cases in [
+        &cases[..],
+        &[("--state-dir=/dev/null/a", "is no directory")],
+    ] {
+        let checked = check_machine(&Vec::from_iter(cases.iter().map(|case| case.0)));
+        let has_all = cases.iter().all(|case| checked.stdout.contains(case.1));
+        assert!(checked.code == 12 && has_all, "{checked:?}");
+    }
+}
+
+#[test]
+fn host_without_a_private_range_of_another_host_is_named() {
+    let options = |i| Vec::from_iter((i == 0).then(|| "--private-range=203.0.113.0/24".into()));
+    let fleet = Fleet::with_options(2, options);
+    wait_until("the status names the host", || {
+        let status = fleet.host(0).cli(["status"]).stdout;
+        status.contains("host host-1 lacks the private range 203.0.113.0/24")
+    });
+}
+
+#[test]
+fn nearly_empty_sandbox_borrows_nothing_from_the_space_of_other_software() {
+    let options = |_| vec!["--leave-disk=25".into(), "--keep-disk=256MiB".into()];
+    let fleet = Fleet::with_disks(1, 1024, options);
+    let host = fleet.host(0);
+    let id = id_of(&host.create("a"));
+    let root = format!("/proc/{}/root/", host.processes(&id)[0]);
+    let state = host.state().display().to_string();
+    let read_free_mib = |dir: &str| {
+        let disk = rustix::fs::statvfs(dir).unwrap();
+        (disk.f_bavail * disk.f_frsize) >> 20
+    };
+    let length = format!("--length={}MiB", read_free_mib(&state) - 200);
+    run_command("fallocate", &[&length, &format!("{state}/other")]);
+    wait_until("the sandbox has no room", || read_free_mib(&root) == 0);
+    wait_until("the status names the option", || {
+        host.cli(["status"]).stdout.contains("of --leave-disk")
+    });
+    std::fs::remove_file(format!("{state}/other")).unwrap();
+}
+
 /// The limits belong to the test's own user namespace, and the mount to its own mount namespace.
 #[test]
 fn check_names_all_unfit_settings_with_cures_that_end_them() {
@@ -52,7 +101,7 @@ fn check_names_all_unfit_settings_with_cures_that_end_them() {
     let script = r#"mount -t tmpfs -o noexec tmpfs "$1"
         sysctl -qw user.max_user_namespaces=0 user.max_net_namespaces=0
         list_cures() {
-            "$0" --check --state-dir "$1/state" | grep -oP '`\K(sysctl|mkdir) [^`]*' || true
+            "$0" --check --state-dir "$1/a b" | grep -oP '`\K(sysctl|mkdir) [^`]*' || true
         }
         cures=$(list_cures "$1"); eval "$cures" >&2
         echo "$cures"; list_cures "$1""#;

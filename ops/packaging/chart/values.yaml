@@ -17,6 +17,7 @@ service:
 store:
   # Before you lower it, drain and remove the last nodes with `tidepool node`.
   replicas: 3
+  # Kubernetes refuses a later change. To grow a volume, edit its PersistentVolumeClaim.
   size: 100Gi
   # Default: that of the cluster.
   storageClass: null
@@ -25,7 +26,7 @@ store:
   separateNodes: null
   # With `true`, the pods need three zones. Otherwise they only prefer different zones.
   separateZones: false
-  # Allows an upgrade while a pod is down, although that can stop the store for a while.
+  # Allows an upgrade while a pod is down, or to at most half of the pods. Both can stop the store.
   upgradeWhileDegraded: false
   # More options of `tidepool-store run`.
   args: []
@@ -56,7 +57,8 @@ host:
   env: []
   volumes: []
   volumeMounts: []
-  # For the daemon. Process images count as its memory until they are sent.
+  # For the daemon. Process images count as its memory until they are sent. A request for memory
+  # replaces the request for `sandboxMemory`, so make it the sum of both.
   resources:
     requests: {cpu: 500m}
   # A kubelet that runs short evicts pods of any lower class, and admits none.

@@ -259,6 +259,8 @@ pub struct HostReport {
     pub name: String,
     pub release: String,
     pub conditions: Vec<Condition>,
+    /// The values of its option `private-range`.
+    pub private_ranges: Vec<String>,
 }
 
 /// The leader's response to a [`HostReport`].

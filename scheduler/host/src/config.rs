@@ -85,7 +85,7 @@ pub struct LimitOptions {
     pub sandbox_disk: Option<u64>,
 
     /// Space on the state directory's disk that sandboxes must leave free for the store [default: 5
-    /// % of the disk]
+    /// % of the disk, from 1 to 16 GiB, but at most a quarter of the disk]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub keep_disk: Option<u64>,
 

@@ -21,6 +21,11 @@ A store without a majority has nothing to lose, and the upgrade may be its cure.
   {{- fail (printf "%s is not ready, and an upgrade would stop another pod of the store, which can freeze all sandboxes. Bring the pod back first, or set store.upgradeWhileDegraded=true" (first $overlooked)) }}
 {{- end }}
 
+{{- $wanted := int .Values.store.replicas }}
+{{- if and $wanted (not $down) (le (mul 2 $wanted) $replicas) (not .Values.store.upgradeWhileDegraded) }}
+  {{- fail (printf "%d of %d pods are no majority of the store. Drain and remove the other nodes with `tidepool node` first, and then set store.upgradeWhileDegraded=true" $wanted $replicas) }}
+{{- end }}
+
 {{- if and (kindIs "invalid" .Values.store.separateNodes) (ne (len $nodes) (len (uniq $nodes))) }}
   {{- fail (printf "pods of the store share a node (%s). Set store.separateNodes=true if they and their volumes can move to separate nodes, or else store.separateNodes=false" (join ", " $nodes)) }}
 {{- end }}

@@ -85,7 +85,8 @@ async fn try_runtime(
     inspector: Option<&Inspector>,
     warnings: &mut Vec<String>,
 ) -> Result<()> {
-    let dir = StagingDir::create(&std::env::temp_dir(), "tidepool-check-")?;
+    let dir = StagingDir::create(&std::env::temp_dir(), "tidepool-check-");
+    let dir = dir.context("the check needs a writable directory in TMPDIR")?;
     let name = dir.path().file_name().unwrap_or_default();
     let disk = Disk::new(dir.path());
     disk.create(DISK_BYTES)?;

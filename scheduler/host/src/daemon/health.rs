@@ -128,6 +128,7 @@ impl HealthMonitor {
         let report = HostReport {
             conditions: condense_conditions(self.own.list(&name)),
             release: describe_release(),
+            private_ranges: Vec::from_iter(host.config.private_range.iter().map(|r| r.to_string())),
             name,
         };
         let early_survey = async {

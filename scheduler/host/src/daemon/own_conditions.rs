@@ -116,7 +116,7 @@ impl OwnConditions {
     }
 
     /// An embedded store node tells of this disk's level itself, with a forecast. It cannot know
-    /// of refused turns: once their chunks are collected, some space is free again.
+    /// of `--leave-disk`, or of refused turns, whose chunks a collection frees again.
     fn describe_disk(&self, name: &str) -> Option<Condition> {
         let host = &self.host;
         let free_bytes = host.disks.space.read_free_bytes().ok()?;
@@ -125,19 +125,19 @@ impl OwnConditions {
             host.refuses_large_turns.store(false, Relaxed);
             return None;
         }
-        let (kind, trouble) = if host.config.store.is_empty() {
-            let refusal = (ConditionKind::DiskFull, "too full for large turns");
-            host.refuses_large_turns.load(Relaxed).then_some(refusal)?
-        } else if free_bytes <= kept {
-            (ConditionKind::DiskFull, "full")
-        } else {
-            (ConditionKind::DiskFilling, "nearly full")
-        };
+        let has_foreign = host.limits.foreign_disk_bytes > 0;
+        let (kind, trouble) =
+            if host.config.store.is_empty() && !(has_foreign && free_bytes <= kept) {
+                let refusal = (ConditionKind::DiskFull, "too full for large turns");
+                host.refuses_large_turns.load(Relaxed).then_some(refusal)?
+            } else if free_bytes <= kept {
+                (ConditionKind::DiskFull, "full")
+            } else {
+                (ConditionKind::DiskFilling, "nearly full")
+            };
         let free_mib = free_bytes >> 20;
         let mut message = format!("the disk of host {name} is {trouble}: {free_mib} MiB are free");
-        if let mib @ 1.. = host.limits.foreign_disk_bytes >> 20 {
-            message += &format!(" beyond the {mib} MiB of --leave-disk");
-        }
+        message += &host.disks.space.describe_foreign();
         Some(kind.raise(name, message, "move or remove sandboxes, or add space"))
     }
 

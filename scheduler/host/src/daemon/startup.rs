@@ -63,7 +63,7 @@ use crate::state::comebacks::Comebacks;
 use crate::state::disk_probe::DiskProbe;
 use crate::state::limits::{Limits, Machine};
 use crate::state::room::Room;
-use crate::state::settings::{check_binaries, check_settings};
+use crate::state::settings::{check_binaries, check_options, check_settings};
 use crate::state::state_dir::StateDir;
 use crate::store::chunk_cache::ChunkCache;
 use crate::store::transfer::Store;
@@ -78,9 +78,7 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
         .domain
         .parse()
         .map_err(|e| HostError::invalid(format!("--domain: {e}")))?;
-    let outbound = Outbound::from_env().with_roots(&config.outbound_ca);
-    let outbound = outbound.map_err(|e| HostError::invalid(format!("--outbound-ca: {e}")))?;
-    let outbound = outbound.with_private_ranges(&config.private_range);
+    let outbound = prepare_outbound(&config)?;
     let webhooks = Webhook::prepare_all(&config.webhooks, &outbound)?;
     // First, since a missing setting may be the cause of any later error.
     let of_machine = check_settings(&config.state_dir);
@@ -162,12 +160,20 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
 /// Runs `tidepool-host --check`. MicroVMs have to work only if they are the host's default.
 pub async fn check_host(config: &Config) -> Result<()> {
     let mut warnings = [check_settings(&config.state_dir), check_binaries()].concat();
+    warnings.extend(check_options(config));
+    warnings.extend(prepare_outbound(config).err().map(|e| e.message));
     if !config.isolation.is_container()
         && let Err(why) = VmSetup::find(config).await
     {
         warnings.push(format!("--isolation vm: {why}"));
     }
     check_machine(config, warnings).await
+}
+
+fn prepare_outbound(config: &Config) -> Result<Outbound> {
+    let outbound = Outbound::from_env().with_roots(&config.outbound_ca);
+    let outbound = outbound.map_err(|e| HostError::invalid(format!("--outbound-ca: {e}")))?;
+    Ok(outbound.with_private_ranges(&config.private_range))
 }
 
 async fn start_tls(

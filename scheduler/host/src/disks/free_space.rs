@@ -146,6 +146,14 @@ impl DiskSpace {
         Ok(self.read_all_free_bytes()?.saturating_sub(self.foreign))
     }
 
+    /// Returns the words that follow a figure of free space, if `df` shows more.
+    pub(crate) fn describe_foreign(&self) -> String {
+        match self.foreign >> 20 {
+            0 => String::new(),
+            mib => format!(" beyond the {mib} MiB of --leave-disk"),
+        }
+    }
+
     /// Returns the free space as `df` shows it.
     pub(crate) fn read_all_free_bytes(&self) -> Result<u64> {
         let stat = statvfs(&self.dir);
@@ -222,11 +230,12 @@ impl DiskSpace {
         Err(HostError::new(
             ErrorKind::Unavailable,
             format!(
-                "{what} needs {} MiB on the disk of {}, which has {} MiB left for it; remove \
+                "{what} needs {} MiB on the disk of {}, which has {} MiB left for it{}; remove \
                  sandboxes or add space",
                 bytes.div_ceil(1 << 20),
                 self.dir.display(),
-                left >> 20
+                left >> 20,
+                self.describe_foreign()
             ),
         ))
     }
@@ -304,13 +313,18 @@ impl DiskSpace {
         let taken = self.kept + promised + unwritten;
         let uses = shared.iter().map(|(_, usage)| usage.count_charge());
         let uses: Vec<(u64, u64)> = uses.collect();
+        let lendable = unpromised.saturating_sub(unwritten);
         let free = free.saturating_sub(taken);
         let spares = if is_short {
             0
         } else {
             uses.len() / DISKS_PER_SPARE_SHARE
         };
-        let (rooms, spare) = divide_with_spares(free, self.kept / SMALL_SHARE, &uses, spares);
+        let (mut rooms, spare) = divide_with_spares(free, self.kept / SMALL_SHARE, &uses, spares);
+        if self.foreign > 0 {
+            // Nearly empty disks borrow from the kept space, which other software may have taken.
+            rooms = share_fairly(lendable, &rooms);
+        }
         division.spare = spare;
         let time = (DIVISION_TIME_PER_DISK * uses.len() as u32).min(LONGEST_DIVISION_TIME);
         let least_free = unpromised.saturating_sub(free / DIVISION_DROP);

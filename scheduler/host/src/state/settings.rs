@@ -2,14 +2,19 @@
 //! daemon's start and `--check` ask. A trial sandbox would show only the first, by an error number.
 
 use std::fs;
+use std::net::TcpListener;
 use std::path::Path;
 
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use tidepool_scheduler_core::mountinfo;
 
+use crate::config::Config;
+use crate::state::limits::{Limits, Machine};
 use crate::state::pod::check_pod;
 
 const OLDEST_KERNEL: [u32; 2] = [6, 1];
+/// With less memory or disk space, hardly any sandbox starts.
+const LEAST_BYTES: u64 = 32 << 20;
 const NAMESPACES: [&str; 7] = ["user", "mnt", "pid", "net", "ipc", "uts", "cgroup"];
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 /// Binaries that the daemon runs, each with its Debian package.
@@ -38,6 +43,53 @@ pub(crate) fn check_settings(state_dir: &Path) -> Vec<String> {
         faults.push("the disks of sandboxes need /dev/loop-control; run `modprobe loop`".into());
     }
     faults
+}
+
+/// Describes each option that does not fit this machine at present.
+pub(crate) fn check_options(config: &Config) -> Vec<String> {
+    let mut faults = Vec::from_iter(check_state_dir(config));
+    if let Some(bytes @ ..LEAST_BYTES) = config.limits.total_memory {
+        faults.push(format!(
+            "--total-memory is only {bytes} bytes; give it a unit, as in 48GiB"
+        ));
+    }
+    for (option, addr) in [
+        ("--listen", config.listen),
+        ("--metrics-listen", config.metrics_listen),
+        ("--model-listen", config.model_listen),
+    ] {
+        // A running daemon may have the port.
+        if let Some(addr) = addr
+            && let Err(e) = TcpListener::bind((addr.ip(), 0))
+        {
+            faults.push(format!(
+                "{option} {addr}: {e}; choose an address of this machine"
+            ));
+        }
+    }
+    faults
+}
+
+fn check_state_dir(config: &Config) -> Option<String> {
+    let state_dir = std::path::absolute(&config.state_dir).ok()?;
+    let dir = state_dir.ancestors().find(|dir| dir.exists())?;
+    let shown = dir.display();
+    if !dir.is_dir() {
+        return Some(format!(
+            "{shown} is no directory; choose another --state-dir"
+        ));
+    }
+    let limits = Limits::choose(&config.limits, Machine::read(dir).ok()?, false);
+    let disk = statvfs(dir).ok()?;
+    let (free, reserved) = (disk.f_bavail * disk.f_frsize, limits.count_reserved_disk());
+    (free.saturating_sub(reserved) < LEAST_BYTES).then(|| {
+        format!(
+            "sandboxes have no space: {shown} has {} MiB free, and --keep-disk and --leave-disk \
+             reserve {} MiB; add space, lower these options, or choose another --state-dir",
+            free >> 20,
+            reserved >> 20
+        )
+    })
 }
 
 /// Describes each binary that `PATH` lacks.
@@ -117,6 +169,8 @@ fn judge_state_mount(state_dir: &Path, flags: StatVfsMountFlags) -> Vec<String> 
         ));
     }
     if flags.contains(StatVfsMountFlags::NOEXEC) {
+        let dir = dir.to_string();
+        let dir = shlex::try_quote(&dir).unwrap_or_default();
         faults.push(format!(
             "containers cannot start, since the state directory is mounted with noexec; choose \
              another --state-dir, or run at each boot `mkdir -p {dir} && mount --bind {dir} {dir} \

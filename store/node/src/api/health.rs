@@ -153,6 +153,7 @@ impl DomainBoard {
             );
         }
         conditions.extend(self.find_other_releases(&living));
+        conditions.extend(self.find_open_ranges());
         self.conditions = condense_conditions(conditions);
         (self.hosts, self.read_at) = (hosts, Some(Instant::now()));
         Ok(())
@@ -178,6 +179,21 @@ impl DomainBoard {
             }
         }
         conditions
+    }
+
+    /// A sandbox that moves to such a host would reach a network that was closed to it.
+    fn find_open_ranges(&self) -> Vec<Condition> {
+        let reports = || self.reports.values().map(|(_, report)| report);
+        let all = BTreeSet::from_iter(reports().flat_map(|report| &report.private_ranges));
+        let describe = |report: &HostReport| {
+            let own = BTreeSet::from_iter(&report.private_ranges);
+            let (name, open) = (&report.name, all.difference(&own).next()?);
+            let message = format!("host {name} lacks the private range {open:.20} of other hosts");
+            let remedy =
+                "its sandboxes may reach that range; give all hosts the same `private-range`";
+            Some(ConditionKind::HostDegraded.raise(name, message, remedy))
+        };
+        reports().filter_map(describe).collect()
     }
 
     fn describe_for(&self, asking: HostId) -> FleetHealth {

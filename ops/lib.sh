@@ -13,6 +13,9 @@ export DEBIAN_FRONTEND=noninteractive
 # The daemons of tests, benches and demos pull no images.
 export TIDEPOOL_REGISTRIES="${TIDEPOOL_REGISTRIES:-none}"
 
+# The commit from which the upgrade tests start.
+export LAST_RELEASE=38eb4a7d
+
 # RocksDB as ops/lib/build-rocksdb compiles it, one directory for each version.
 rocksdb_version="$(sed -n '/^name = "librocksdb-sys"$/{n;s/^version = "\(.*\)"$/\1/p}' "$TIDEPOOL_ROOT/Cargo.lock")"
 export ROCKSDB_LIB_DIR="$TIDEPOOL_CACHE/rocksdb/$rocksdb_version" ROCKSDB_STATIC=1
@@ -53,6 +56,9 @@ run_nextest() {
 
 # version_at_least HAVE WANT: compares dotted versions numerically.
 version_at_least() { [ "$(printf '%s\n%s\n' "$2" "$1" | sort -V | head -n 1)" = "$2" ]; }
+
+# Prints the oldest version of Rust that builds Tidepool. It is the version that continuous integration uses.
+promised_rust() { sed -n 's/^rust-version = "\(.*\)"$/\1/p' "$TIDEPOOL_ROOT/Cargo.toml"; }
 
 # check_criu PROGRAM: prints its version. If it cannot be used, prints the reason and fails.
 check_criu() {

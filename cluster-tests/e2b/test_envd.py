@@ -12,7 +12,7 @@ import pytest
 from e2b import PtySize, Sandbox, SandboxState
 
 from conftest import Victim
-from test_sdk import wait_until
+from launcher import wait_until
 
 URL = os.environ["E2B_SANDBOX_URL"]
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
@@ -50,10 +50,10 @@ def test_command_lasts_until_its_output_closes_or_its_time_is_over(sandbox):
     assert run("exec > >(cat); echo ${TIDEPOOL_JOB_END-unset}").stdout == "unset\n"
     with pytest.raises(e2b.TimeoutException):
         run("sleep 1000 & echo $! >child; echo $$ >first; wait", timeout=3)
-    wait_until(lambda: sandbox.commands.list() == [])
+    wait_until("no command is listed", lambda: sandbox.commands.list() == [])
     assert run("kill $(cat child) && ! kill -0 $(cat first)").exit_code == 0
     holder = run("sleep 1000 & exit 7", background=True, timeout=0)
-    wait_until(lambda: not sandbox.files.exists(f"/proc/{holder.pid}"))
+    wait_until("the holder ends", lambda: not sandbox.files.exists(f"/proc/{holder.pid}"))
     assert [listed.pid for listed in kill(sandbox).commands.list()] == [holder.pid]
     assert holder.kill()
     with pytest.raises(e2b.CommandExitException) as ended:
@@ -114,7 +114,7 @@ def test_keys_in_a_terminal_take_no_turn_and_outlast_a_restore(sandbox):
     assert not [turn for turn in list_turns(sandbox)[before:] if turn["command"] != "(interval)"]
     kill(sandbox).pty.send_stdin(terminal.pid, b"c")
     kill(sandbox).pty.send_stdin(terminal.pid, b"d\n")
-    wait_until(lambda: sandbox.files.exists("abcd"))
+    wait_until("the file appears", lambda: sandbox.files.exists("abcd"))
 
 
 def test_output_that_changes_after_a_restore_begins_again_and_is_flagged(sandbox):

@@ -13,6 +13,7 @@ import e2b
 import httpx
 import pytest
 from e2b import AsyncSandbox, FileType, PtySize, Sandbox, SandboxQuery, SandboxState
+from launcher import wait_until
 
 # A number that lives only in the memory of a process.
 COUNTER = "mkfifo ask tell; while read <ask; do echo $((++n)) >tell; done"
@@ -29,14 +30,6 @@ HTTPServer(("", 8080), Echo).serve_forever()"""
 def count(sandbox):
     ask = "until [ -p tell ]; do sleep 0.1; done; echo >ask; cat tell"
     return int(sandbox.commands.run(ask).stdout)
-
-
-def wait_until(is_done):
-    for _ in range(1200):
-        if is_done():
-            return
-        time.sleep(0.1)
-    pytest.fail("it never happened")
 
 
 def start(sandbox, command, **options):
@@ -88,7 +81,7 @@ def test_input_and_kill_work_beside_a_process_that_cannot_be_saved(sandbox):
     sandbox.commands.run("until [ -e traced ]; do sleep 0.02; done")
     reader = sandbox.commands.run("cat >got", background=True, stdin=True)
     sandbox.commands.send_stdin(reader.pid, "once\n")
-    wait_until(lambda: sandbox.files.read("got") == "once\n")
+    wait_until("the input arrives", lambda: sandbox.files.read("got") == "once\n")
     assert reader.kill()
 
 
@@ -244,10 +237,10 @@ def test_timeout_kills_or_pauses(box, create):
     for victim in box, sleeper:
         victim().set_timeout(1)
         victim()
-    wait_until(lambda: not box.sandbox.is_running())
+    wait_until("one is killed", lambda: not box.sandbox.is_running())
     with pytest.raises(e2b.SandboxNotFoundException):
         box.sandbox.connect()
-    wait_until(lambda: sleeper.sandbox.get_info().state == SandboxState.PAUSED)
+    wait_until("the other is paused", lambda: sleeper.sandbox.get_info().state == SandboxState.PAUSED)
     assert count(sleeper()) == 2
 
 
@@ -278,7 +271,7 @@ def test_server_answers_at_its_host_name(box):
 
     assert fetch(box.sandbox).status_code == 502
     start(box.sandbox, "python3 -m http.server 8080")
-    wait_until(lambda: fetch(box.sandbox).status_code == 404)
+    wait_until("the server listens", lambda: fetch(box.sandbox).status_code == 404)
     box.sandbox.files.write("page", "hello")
     assert fetch(box()).text == "hello"
 
@@ -289,7 +282,7 @@ def test_server_gets_the_usual_case_of_header_names(sandbox):
         return httpx.get(os.environ["E2B_SANDBOX_URL"], headers=headers, timeout=120)
 
     start(sandbox, f"python3 -c '{ECHO_HEADERS}'")
-    wait_until(lambda: fetch().status_code == 200)
+    wait_until("the server listens", lambda: fetch().status_code == 200)
     assert {"Host:", "X-Api-Key:"} <= set(fetch().text.split())
 
 

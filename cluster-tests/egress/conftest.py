@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 import tidepool
 
-from hosts import build_root, run_hosts, wait_until
+from hosts import build_root, run_hosts
+from launcher import wait_until
 from outside import Outside
 
 BINARIES = Path(os.environ["TIDEPOOL_TEST_BINARIES"])

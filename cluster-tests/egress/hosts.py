@@ -9,12 +9,13 @@ import sys
 import tempfile
 import threading
 from base64 import b64decode
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import launcher
+from launcher import CliError, wait_until
 from outside import Outside
 from sandbox_pids import list_sandbox_pids
 
@@ -23,25 +24,9 @@ PORTS = itertools.count(7440)
 E2B_KEY = "e2b_0123456789abcdef0123456789abcdef01234567"
 
 
-class CliError(Exception):
-    pass
-
-
 def build_root(name: str) -> str:
     """It may download, so it comes before `Outside`."""
     return subprocess.check_output([OPS / "rootfs", name], text=True).strip()
-
-
-def try_condition(has_happened: Callable[[], object]) -> object:
-    try:
-        return has_happened()
-    except CliError:
-        return False
-
-
-def wait_until(event: str, has_happened: Callable[[], object]) -> None:
-    """A command that fails counts as "not yet"."""
-    launcher.wait_until(event, lambda: try_condition(has_happened))
 
 
 class Host:
@@ -66,10 +51,7 @@ class Host:
         self.daemon = launcher.Daemon(argv, self.directory / "log", env)
 
     def wait_until_ready(self) -> None:
-        def is_ready() -> object:
-            return self.cli("status")["store"]["ready"]
-
-        self.daemon.wait_until_ready(lambda: try_condition(is_ready))
+        self.daemon.wait_until_ready(lambda: self.cli("status")["store"]["ready"])
 
     def revive(self) -> None:
         with self._killing:

@@ -3,7 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 from conftest import expect
-from hosts import wait_until
+from launcher import wait_until
 from outside import ALLOWED, FORBIDDEN, GREETING_PORT
 
 TRY = "import errno; print(errno.errorcode.get(socket.socket().connect_ex(('{}', {})), 'open'))"

@@ -8,7 +8,8 @@ import pytest
 from e2b import Sandbox, Secret, Template
 
 from conftest import expect, long
-from hosts import E2B_KEY, OPS, wait_until
+from hosts import E2B_KEY, OPS
+from launcher import wait_until
 from outside import FORBIDDEN
 
 ECHO_HOST = """import http.server as h

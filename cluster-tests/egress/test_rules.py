@@ -9,7 +9,7 @@ import pytest
 from tidepool import InvalidError
 
 from conftest import expect
-from hosts import CliError, wait_until
+from launcher import CliError, wait_until
 from outside import ALLOWED, FORBIDDEN, GREETING_PORT, HOST, PRIVATE, start_thread
 
 GREET = f"""s = socket.create_connection(('api.good.test', {GREETING_PORT})); first = s.recv(9)

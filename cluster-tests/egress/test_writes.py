@@ -6,7 +6,7 @@ import pytest
 from tidepool import ConflictError
 
 from conftest import INSIDE, expect, long, recover
-from hosts import CliError, wait_until
+from launcher import CliError, wait_until
 from test_rules import GREET
 
 PAY = "ask('/pay', 'a')"

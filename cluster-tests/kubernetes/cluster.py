@@ -3,31 +3,27 @@
 import json
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+
+import launcher
 
 HERE = Path(__file__).resolve().parent
 # Far longer than any step. Ends a hang.
 LIMIT_S = 400
 
 
-class StepError(Exception):
+class StepError(launcher.CliError):
     pass
 
 
 def wait_until(event: str, has_happened: Callable[[], object]) -> None:
-    deadline, last = time.monotonic() + LIMIT_S, ""
-    while time.monotonic() < deadline:
-        try:
-            if has_happened():
-                return
-        except StepError as error:
-            last = f": {error}"
-        time.sleep(1)
-    raise StepError(f"waited in vain until {event}{last}")
+    try:
+        launcher.wait_until(event, has_happened, LIMIT_S)
+    except TimeoutError as error:
+        raise StepError(error) from None
 
 
 class Cluster:

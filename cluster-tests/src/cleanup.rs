@@ -27,13 +27,26 @@ fn remove_sandboxes(hosts: &[TestHost]) -> Option<()> {
     if !hosts.iter().all(is_usable) {
         return None;
     }
-    for host in hosts {
-        let list: Value = serde_json::from_slice(&ask(host, &["sandbox", "list"])?).ok()?;
-        for sandbox in list.as_array()? {
-            ask(
-                host,
-                &["sandbox", "rm", "--forget", sandbox["id"].as_str()?],
-            )?;
+    hosts.iter().try_for_each(remove_sandboxes_through)
+}
+
+fn remove_sandboxes_through(host: &TestHost) -> Option<()> {
+    remove_listed(host, "sandbox", "id", &["--forget"])
+}
+
+/// Removes the sandboxes, the volumes, and all images but `small`.
+pub(crate) fn remove_all_but_the_image(host: &TestHost) -> Option<()> {
+    remove_sandboxes_through(host)?;
+    remove_listed(host, "volume", "name", &[])?;
+    remove_listed(host, "image", "name", &[])
+}
+
+fn remove_listed(host: &TestHost, noun: &str, field: &str, options: &[&str]) -> Option<()> {
+    let list: Value = serde_json::from_slice(&ask(host, &[noun, "list"])?).ok()?;
+    for item in list.as_array()? {
+        let name = item[field].as_str()?;
+        if (noun, name) != ("image", "small") {
+            ask(host, &[&[noun, "rm", name], options].concat())?;
         }
     }
     Some(())

@@ -12,16 +12,22 @@
 //! The line is `kill-sandbox NAME` for the processes of a sandbox, or `kill-host NAME` for its
 //! machine. A killed machine starts again at `revive-host NAME`, or before the next one is killed.
 
+use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::net::UnixListener;
+use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use tempfile::TempDir;
 
-use crate::network::{ip, run_in, spawn_in};
+use crate::cleanup::remove_all_but_the_image;
+use crate::network::{ip, raise_priority, run_in, spawn_in};
 use crate::output::{EXIT_NOT_FOUND, id_of};
+use crate::pool::{Lendable, Loan};
 use crate::{Fleet, issue_certificate, program, wait_until};
 
 const HOSTS: usize = 3;
@@ -30,71 +36,53 @@ const E2B_KEY: &str = "e2b_0123456789abcdef0123456789abcdef01234567";
 
 /// Runs a program against a new cluster, and causes the faults that it asks for.
 pub fn run_client(command: &mut Command) -> ExitStatus {
-    let addr = format!("0.0.0.0:{E2B_PORT}");
-    let options = |_| {
-        ["--e2b", &addr, "--e2b-key", E2B_KEY]
-            .map(Into::into)
-            .into()
-    };
-    let fleet = Fleet::start_empty(HOSTS, None, options, |_| {});
-    // The suites of others expect a whole Debian.
-    let root = crate::build_rootfs("small").display().to_string();
-    fleet
-        .host(0)
-        .cli(["image", "import", "small", &root])
-        .json();
-    fleet.wait_for_replicas(HOSTS as u64);
-    run_against(fleet, command)
+    FaultyCluster::start().run_client(command)
 }
 
 /// Like [`run_client`], with a cluster that starts sooner: it has the lean root and no E2B API.
 pub fn run_lean_client(command: &mut Command) -> ExitStatus {
-    run_against(Fleet::new(HOSTS), command)
+    FaultyCluster::around(Fleet::new(HOSTS)).run_client(command)
 }
 
-fn run_against(fleet: Fleet, command: &mut Command) -> ExitStatus {
-    let mut cluster = FaultyCluster { fleet, dead: None };
-    let fleet = &cluster.fleet;
-    let dir = tempfile::tempdir().expect("a directory");
-    let (faults, identity) = (dir.path().join("faults"), dir.path().join("identity"));
-    issue_certificate(&fleet.host(0).state().join("store"), "user", &identity);
-    let requests = UnixListener::bind(&faults).expect("a socket");
-    requests.set_nonblocking(true).expect("a socket");
-    let netns = fleet.open_client_network();
-    run_in(&netns, start_balancer).expect("the balancer starts");
+/// Like [`run_client`], with a cluster that other programs may have used before. Panics unless
+/// the program succeeds.
+pub fn pass_on_shared_cluster(command: &mut Command) {
+    let Some(loan) = Loan::take("cluster") else {
+        return assert!(run_client(command).success());
+    };
+    raise_priority();
+    let access: Access = serde_json::from_value(loan.description.clone()).expect("a cluster");
+    let status = access.spawn_client(command).0.wait().expect("it ends");
+    access.print_warnings_after(status);
+    assert!(status.success());
+}
 
-    let join = |of: &dyn Fn(usize) -> String| (0..HOSTS).map(of).collect::<Vec<_>>().join(",");
-    let url = format!("http://127.0.0.1:{E2B_PORT}");
-    let (programs, path) = (
-        program("tidepool").with_file_name(""),
-        std::env::var("PATH").unwrap_or_default(),
-    );
-    command
-        .env("PATH", format!("{}:{path}", programs.display()))
-        .env("TIDEPOOL_HOSTS", join(&|i| fleet.addr(i)))
-        .env("TIDEPOOL_IDENTITY", identity)
-        .env(
-            "TIDEPOOL_TEST_SOCKETS",
-            join(&|i| fleet.host(i).socket().display().to_string()),
-        )
-        .env("TIDEPOOL_TEST_FAULTS", faults)
-        .envs([("E2B_API_URL", &url), ("E2B_SANDBOX_URL", &url)])
-        .env("E2B_VOLUME_API_URL", &url)
-        .env("E2B_API_KEY", E2B_KEY);
-    let mut client = ChildGuard(spawn_in(&netns, command).expect("the client starts"));
-    loop {
-        if let Some(status) = client.0.try_wait().expect("its status") {
-            if !status.success() {
-                cluster.print_warnings();
+/// All that a process needs to start a client of a cluster.
+#[derive(Serialize, Deserialize)]
+struct Access {
+    /// The network namespace of the clients' machine.
+    network: PathBuf,
+    variables: Vec<(String, String)>,
+    logs: Vec<PathBuf>,
+}
+
+impl Access {
+    fn spawn_client(&self, command: &mut Command) -> ChildGuard {
+        let programs = program("tidepool").with_file_name("");
+        let path = std::env::var("PATH").unwrap_or_default();
+        command.env("PATH", format!("{}:{path}", programs.display()));
+        command.envs(self.variables.clone());
+        let network = File::open(&self.network).expect("the client's namespace");
+        ChildGuard(spawn_in(&network, command).expect("the client starts"))
+    }
+
+    fn print_warnings_after(&self, status: ExitStatus) {
+        for (i, log) in self.logs.iter().enumerate().filter(|_| !status.success()) {
+            let log = std::fs::read_to_string(log).unwrap_or_default();
+            for line in log.lines().filter(|line| !line.contains(" INFO ")) {
+                eprintln!("host-{i}: {line}");
             }
-            return status;
         }
-        if let Ok((mut stream, _)) = requests.accept() {
-            let line = BufReader::new(&stream).lines().next();
-            cluster.cause_fault(&line.and_then(Result::ok).unwrap_or_default());
-            let _ = stream.write_all(b"ok\n");
-        }
-        std::thread::sleep(Duration::from_millis(10));
     }
 }
 
@@ -108,13 +96,100 @@ impl Drop for ChildGuard {
     }
 }
 
-struct FaultyCluster {
+/// Three hosts that suffer the faults which their clients ask for.
+pub struct FaultyCluster {
     fleet: Fleet,
     /// The killed host, until it is revived.
     dead: Option<usize>,
+    requests: UnixListener,
+    /// Has the socket of `requests`, and the clients' certificate.
+    dir: TempDir,
+}
+
+impl Lendable for FaultyCluster {
+    fn describe(&self) -> Value {
+        serde_json::to_value(self.describe_access()).expect("its paths are text")
+    }
+
+    fn serve(&mut self) {
+        if let Ok((mut stream, _)) = self.requests.accept() {
+            let line = BufReader::new(&stream).lines().next();
+            self.cause_fault(&line.and_then(Result::ok).unwrap_or_default());
+            let _ = stream.write_all(b"ok\n");
+        }
+    }
+
+    fn reset(&mut self) -> bool {
+        self.revive_host();
+        self.fleet.wait_for_active_hosts();
+        remove_all_but_the_image(self.fleet.host(0)).is_some()
+    }
 }
 
 impl FaultyCluster {
+    /// Starts the hosts with the E2B API, and with a whole Debian as image `small`.
+    pub fn start() -> Self {
+        let addr = format!("0.0.0.0:{E2B_PORT}");
+        let options = |_| Vec::from(["--e2b", &addr, "--e2b-key", E2B_KEY].map(Into::into));
+        let fleet = Fleet::start_empty(HOSTS, None, options, |_| {});
+        // The suites of others expect more than the lean root has.
+        let root = crate::build_rootfs("small").display().to_string();
+        let import = ["image", "import", "small", &root];
+        fleet.host(0).cli(import).json();
+        fleet.wait_for_replicas(HOSTS as u64);
+        Self::around(fleet)
+    }
+
+    fn around(fleet: Fleet) -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let store = fleet.host(0).state().join("store");
+        issue_certificate(&store, "user", &dir.path().join("identity"));
+        let requests = UnixListener::bind(dir.path().join("faults")).expect("a socket");
+        requests.set_nonblocking(true).expect("a socket");
+        run_in(&fleet.open_client_network(), start_balancer).expect("the balancer starts");
+        Self {
+            fleet,
+            dead: None,
+            requests,
+            dir,
+        }
+    }
+
+    fn describe_access(&self) -> Access {
+        let join = |of: &dyn Fn(usize) -> String| (0..HOSTS).map(of).collect::<Vec<_>>().join(",");
+        let socket = |i| self.fleet.host(i).socket().display().to_string();
+        let file = |name| self.dir.path().join(name).display().to_string();
+        let url = format!("http://127.0.0.1:{E2B_PORT}");
+        let variables = [
+            ("TIDEPOOL_HOSTS", join(&|i| self.fleet.addr(i))),
+            ("TIDEPOOL_IDENTITY", file("identity")),
+            ("TIDEPOOL_TEST_SOCKETS", join(&socket)),
+            ("TIDEPOOL_TEST_FAULTS", file("faults")),
+            ("E2B_API_URL", url.clone()),
+            ("E2B_SANDBOX_URL", url.clone()),
+            ("E2B_VOLUME_API_URL", url),
+            ("E2B_API_KEY", E2B_KEY.into()),
+        ];
+        Access {
+            network: self.fleet.locate_client_network(),
+            variables: variables.map(|(name, value)| (name.into(), value)).into(),
+            logs: Vec::from_iter((0..HOSTS).map(|i| self.fleet.host(i).dir().join("log"))),
+        }
+    }
+
+    fn run_client(mut self, command: &mut Command) -> ExitStatus {
+        let access = self.describe_access();
+        let mut client = access.spawn_client(command);
+        loop {
+            if let Some(status) = client.0.try_wait().expect("its status") {
+                access.print_warnings_after(status);
+                return status;
+            }
+            self.serve();
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
     fn cause_fault(&mut self, request: &str) {
         match request.split_once(' ') {
             Some(("kill-sandbox", name)) => {
@@ -159,15 +234,6 @@ impl FaultyCluster {
             .parse()
             .ok()?;
         Some((holder, id_of(&shown)))
-    }
-
-    fn print_warnings(&self) {
-        for i in 0..HOSTS {
-            let log = self.fleet.host(i).log();
-            for line in log.lines().filter(|line| !line.contains(" INFO ")) {
-                eprintln!("host-{i}: {line}");
-            }
-        }
     }
 }
 

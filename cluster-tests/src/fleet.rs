@@ -4,11 +4,13 @@
 use std::ffi::OsString;
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
+use tidepool_testing::has_happened_within;
 
 use crate::cleanup::try_quick_cleanup;
+use crate::host::START_TIMEOUT;
 use crate::network::{TestNetwork, ip, spawn_in};
 use crate::output::EXIT_NOT_FOUND;
 use crate::prepared::PreparedStates;
@@ -59,15 +61,20 @@ impl Fleet {
         }
         drop(states);
         fleet.start_daemons();
+        fleet.wait_for_active_hosts();
+        fleet.wait_for_replicas(hosts.min(3) as u64);
+        fleet
+    }
+
+    /// Waits until each host knows that all hosts are active.
+    pub(crate) fn wait_for_active_hosts(&self) {
         wait_until("all hosts are active", || {
             let is_active = |host: &Value| host["state"] == "active";
-            fleet.hosts.iter().all(|host| {
+            self.hosts.iter().all(|host| {
                 let list = serde_json::from_str::<Vec<Value>>(&host.cli(["host", "list"]).stdout);
                 list.is_ok_and(|list| list.iter().all(is_active))
             })
         });
-        fleet.wait_for_replicas(hosts.min(3) as u64);
-        fleet
     }
 
     fn make_network(hosts: usize) -> Self {
@@ -207,6 +214,10 @@ impl Fleet {
             .expect("the client's namespace")
     }
 
+    pub(crate) fn locate_client_network(&self) -> std::path::PathBuf {
+        self.network.locate(CLIENT_HOST)
+    }
+
     /// Runs a command on the clients' machine, see [`Self::open_client_network`].
     pub fn client(&self, command: &mut Command) -> CommandOutput {
         let netns = self.open_client_network();
@@ -242,16 +253,13 @@ impl Fleet {
 
     /// Waits until all data of the store has at least `copies` replicas. Host 0 must run.
     pub fn wait_for_replicas(&self, copies: u64) {
-        let since = Instant::now();
-        loop {
-            let status = self.hosts[0].cli(["status"]);
-            let status: Value = serde_json::from_str(&status.stdout).unwrap_or_default();
-            if status["store"]["copies"].as_u64() >= Some(copies) {
-                return;
-            }
-            assert!(since.elapsed() < COPY_TIME, "{status:#}");
-            std::thread::sleep(Duration::from_millis(200));
-        }
+        let mut status = Value::Null;
+        let has_copies = has_happened_within(COPY_TIME, || {
+            let shown = self.hosts[0].cli(["status"]);
+            status = serde_json::from_str(&shown.stdout).unwrap_or_default();
+            status["store"]["copies"].as_u64() >= Some(copies)
+        });
+        assert!(has_copies, "{status:#}");
     }
 
     pub fn host(&self, i: usize) -> &TestHost {
@@ -275,14 +283,13 @@ impl Fleet {
         for host in &mut self.hosts {
             host.spawn();
         }
-        for _ in 0..1200 {
+        let have_started = has_happened_within(START_TIMEOUT, || {
             let are_listening = self.hosts.iter().all(TestHost::is_listening);
-            if are_listening && self.hosts.iter().all(TestHost::is_ready) {
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(50));
+            are_listening && self.hosts.iter().all(TestHost::is_ready)
+        });
+        if !have_started {
+            eprintln!("--- not all hosts started again");
         }
-        eprintln!("--- not all hosts started again");
     }
 
     /// Puts a new machine with the same name and address in the place of a killed one, and lets it

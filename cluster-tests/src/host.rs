@@ -6,11 +6,12 @@ use std::fs::File;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::api::health::Condition;
+use tidepool_testing::has_happened_within;
 
 use crate::api::{Api, calls};
 use crate::cleanup::try_quick_cleanup;
@@ -20,7 +21,7 @@ use crate::prepared::PreparedStates;
 use crate::release::Release;
 use crate::{mount_disk, program, rootfs, run_command, wait_until};
 
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the processes of a killed sandbox usually need to end.
 const DYING_TIME: Duration = Duration::from_millis(200);
 
@@ -34,7 +35,9 @@ pub const EXHAUST_MEMORY: &str = r#"
 
 /// A daemon with its own state directory.
 pub struct TestHost {
-    dir: tempfile::TempDir,
+    dir: PathBuf,
+    /// Removes the directory, unless that belongs to a lender.
+    _own_dir: Option<tempfile::TempDir>,
     daemon: Option<Child>,
     /// Replaces the installed CRIU.
     pub criu: Option<PathBuf>,
@@ -129,7 +132,7 @@ impl TestHost {
 
     /// Puts the state of a host that has not started yet on a separate ext4 of `mib` MiB.
     pub fn use_own_disk(&mut self, mib: u64) {
-        mount_disk(&self.dir.path().join("disk.img"), mib, &self.state());
+        mount_disk(&self.dir.join("disk.img"), mib, &self.state());
         self.has_disk = true;
     }
 
@@ -157,8 +160,19 @@ impl TestHost {
             .prefix("tp-host-")
             .tempdir_in("/var/tmp")
             .expect("a directory for the state");
+        Self::in_dir(dir.path().to_owned(), Some(dir))
+    }
+
+    /// Opens the host of a lender, which runs the daemon and cleans up.
+    pub(crate) fn of_lender(dir: PathBuf) -> Self {
+        Self::in_dir(dir, None)
+    }
+
+    fn in_dir(dir: PathBuf, own_dir: Option<tempfile::TempDir>) -> Self {
         Self {
             dir,
+            needs_cleaning: own_dir.is_some(),
+            _own_dir: own_dir,
             daemon: None,
             criu: None,
             options: Vec::new(),
@@ -167,7 +181,6 @@ impl TestHost {
             client_release: None,
             netns: None,
             has_disk: false,
-            needs_cleaning: true,
         }
     }
 
@@ -188,13 +201,18 @@ impl TestHost {
         self.options.clear();
     }
 
+    /// Returns the directory with the state, the socket and the log.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     /// Returns the state directory of the daemon.
     pub fn state(&self) -> PathBuf {
-        self.dir.path().join("state")
+        self.dir.join("state")
     }
 
     pub fn socket(&self) -> PathBuf {
-        self.dir.path().join("host.sock")
+        self.dir.join("host.sock")
     }
 
     /// Returns a client of the daemon's socket, whose results are typed.
@@ -228,29 +246,21 @@ impl TestHost {
 
     /// Reads the log of all daemons so far.
     pub fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
+        std::fs::read_to_string(self.dir.join("log")).unwrap_or_default()
     }
 
     /// Starts the daemon and waits until it answers.
     pub fn start(&mut self) {
         assert!(self.daemon.is_none(), "the daemon is already running");
         self.spawn();
-        let since = Instant::now();
-        loop {
-            if self.is_ready() {
-                return;
-            }
+        let answers = has_happened_within(START_TIMEOUT, || {
             let daemon = self.daemon.as_mut().expect("just started");
             if let Some(status) = daemon.try_wait().expect("its status can be asked") {
                 panic!("the daemon ended with {status}:\n{}", self.log());
             }
-            assert!(
-                since.elapsed() < START_TIMEOUT,
-                "the daemon does not answer:\n{}",
-                self.log()
-            );
-            std::thread::sleep(Duration::from_millis(20));
-        }
+            self.is_ready()
+        });
+        assert!(answers, "the daemon does not answer:\n{}", self.log());
     }
 
     pub(crate) fn is_listening(&self) -> bool {
@@ -283,7 +293,7 @@ impl TestHost {
         let log = File::options()
             .create(true)
             .append(true)
-            .open(self.dir.path().join("log"))
+            .open(self.dir.join("log"))
             .expect("a log file");
         let mut command = prepare_program(&self.daemon_release, "tidepool-host");
         command

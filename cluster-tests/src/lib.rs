@@ -7,6 +7,7 @@
 //! - [`load`]: writers and readers on a store, which check every acknowledged turn
 //! - [`host`]: a host daemon with its own state; [`cluster`]: store nodes on a network of their own
 //! - [`fleet`]: several hosts that form a cluster; [`network`]: the network of either
+//! - [`pool`]: hosts and clusters that tests share
 //! - [`store`]: a single store process; [`release`]: the programs of a released version
 //! - [`registry`], [`s3`]: an image registry and a bucket, both with faults
 //! - [`counter`]: a server whose memory tests follow
@@ -32,6 +33,7 @@ pub mod load;
 pub mod network;
 pub mod output;
 pub mod plain_runc;
+pub mod pool;
 pub mod random;
 pub mod records;
 pub mod registry;
@@ -47,19 +49,14 @@ pub use fleet::Fleet;
 pub use host::{EXHAUST_MEMORY, TestHost};
 pub use output::CommandOutput;
 pub use plain_runc::PlainContainer;
+pub use pool::SharedHost;
 pub use store::{StoreProcess, issue_certificate};
+pub use tidepool_testing::wait_until;
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
-use std::time::{Duration, Instant};
-
-/// How long a test waits for something to happen.
-const WAIT_TIME: Duration = Duration::from_secs(180);
-/// The bounds of the pause between two looks of [`wait_until`].
-const MIN_PAUSE: Duration = Duration::from_millis(20);
-const MAX_PAUSE: Duration = Duration::from_millis(400);
 
 /// Finds a program of this workspace in the target directory of the running test.
 pub fn program(name: &str) -> PathBuf {
@@ -101,21 +98,6 @@ pub fn build_rootfs(name: &str) -> PathBuf {
 /// Returns whether tests take their long form, as in `ops/test --long`.
 pub fn is_long_run() -> bool {
     std::env::var_os("TIDEPOOL_LONG").is_some()
-}
-
-/// Waits until `done` returns true, for some minutes at most.
-pub fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
-    let since = Instant::now();
-    loop {
-        let began = Instant::now();
-        if done() {
-            return;
-        }
-        assert!(since.elapsed() < WAIT_TIME, "it never happened: {what}");
-        // In a long wait, costly looks would take the CPU from the awaited work.
-        let pause = (began.elapsed() * 8).min(since.elapsed() / 8);
-        std::thread::sleep(pause.clamp(MIN_PAUSE, MAX_PAUSE));
-    }
 }
 
 /// Runs a command that must succeed, and returns its stdout.

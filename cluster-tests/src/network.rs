@@ -14,6 +14,8 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::run_command;
 
+/// The niceness of the tests with several hosts.
+const CLUSTER_NICENESS: i32 = -7;
 /// Counts the networks of this process, to give their namespaces unique names.
 static NETWORKS: AtomicU32 = AtomicU32::new(0);
 
@@ -26,6 +28,7 @@ pub struct TestNetwork {
 impl TestNetwork {
     /// Creates hosts with these numbers, below 255.
     pub fn new(hosts: impl IntoIterator<Item = u64>) -> Self {
+        raise_priority();
         let n = NETWORKS.fetch_add(1, Relaxed);
         let network = Self {
             tag: format!("tp{}c{n}", std::process::id()),
@@ -73,7 +76,11 @@ impl TestNetwork {
 
     /// Opens a host's network namespace.
     pub fn open(&self, n: u64) -> io::Result<File> {
-        File::open(PathBuf::from("/run/netns").join(self.name(n)))
+        File::open(self.locate(n))
+    }
+
+    pub(crate) fn locate(&self, n: u64) -> PathBuf {
+        PathBuf::from("/run/netns").join(self.name(n))
     }
 
     fn run_nft(&self, n: u64, command: &str) {
@@ -126,6 +133,14 @@ impl Drop for TestNetwork {
             let _ = Command::new("ip").args(["netns", "del", &name]).output();
         }
     }
+}
+
+/// Lets the calling thread and all that it starts go before the tests of single hosts.
+///
+/// Even an idle cluster uses a quarter of a CPU, so a cluster that waits for its turn costs most.
+pub fn raise_priority() {
+    // Without the right to do so, the test only takes longer.
+    let _ = rustix::process::setpriority_process(None, CLUSTER_NICENESS);
 }
 
 /// Returns the address of a host.

@@ -14,8 +14,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 
-from hosts import Host, build_root, run_hosts, wait_until
+from hosts import Host, build_root, run_hosts
 from outside import Outside
+
+from launcher import wait_until
 
 
 def time_request(host: Host, method: str, path: str) -> float:

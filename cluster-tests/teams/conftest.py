@@ -11,8 +11,10 @@ from pathlib import Path
 import httpx
 import pytest
 import tidepool
-from hosts import CliError, Host, build_root, end_hosts, wait_until
+from hosts import Host, build_root, end_hosts
 from outside import Outside
+
+from launcher import CliError, wait_until
 
 BINARIES = Path(os.environ["TIDEPOOL_TEST_BINARIES"])
 ROOT = build_root("lean")

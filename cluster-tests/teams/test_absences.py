@@ -4,9 +4,8 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from hosts import wait_until
-
 from conftest import COUNT, COUNTER, STORES
+from launcher import wait_until
 
 
 def is_frozen(pid):

@@ -4,9 +4,9 @@ import time
 
 import pytest
 import tidepool
-from hosts import wait_until
 
 from conftest import COUNT, COUNTER, STORES, refused
+from launcher import wait_until
 
 
 def time_ms():

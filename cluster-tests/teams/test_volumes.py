@@ -5,9 +5,9 @@ import os
 import pytest
 import tidepool
 from e2b import Volume
-from hosts import wait_until
 
 from conftest import refused
+from launcher import wait_until
 
 
 def test_volumes_belong_to_their_team_and_count_for_its_quota(operator, found, join, gateway):

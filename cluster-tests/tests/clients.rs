@@ -9,10 +9,11 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 use tidepool_cluster_tests::clients::{
-    ChildGuard, issue_loopback_certificate, run_client, run_lean_client,
+    ChildGuard, issue_loopback_certificate, pass_on_shared_cluster, run_lean_client,
 };
+use tidepool_cluster_tests::network::raise_priority;
 use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
-use tidepool_cluster_tests::{Fleet, TestHost, run_command, wait_until};
+use tidepool_cluster_tests::{Fleet, SharedHost, TestHost, run_command, wait_until};
 
 /// Reads each connection to its end, then sends the bytes back with the count of connections.
 const SERVER: &str = r#"python3 -c '
@@ -27,12 +28,27 @@ fn run_suite(script: &str, arguments: &[&str]) {
         .join("..")
         .join(script);
     run_command(&script, &["--prepare"]);
-    assert!(run_client(Command::new(script).args(arguments)).success());
+    pass_on_shared_cluster(Command::new(script).args(arguments));
+}
+
+/// Runs the tests of E2B's SDK for Python whose names match pytest's expression.
+fn run_e2b_tests(expression: &str) {
+    run_suite("cluster-tests/e2b/test", &["python", "-k", expression]);
+}
+
+#[test]
+fn e2b_python_sdk_runs_unchanged() {
+    run_e2b_tests("test_sdk.py and not killed]");
 }
 
 #[test]
 fn e2b_python_sdk_runs_unchanged_while_sandboxes_and_hosts_die() {
-    run_suite("cluster-tests/e2b/test", &["python"]);
+    run_e2b_tests("test_sdk.py and killed]");
+}
+
+#[test]
+fn e2b_python_sdk_has_templates_volumes_and_the_protocol_of_envd() {
+    run_e2b_tests("not test_sdk.py");
 }
 
 #[test]
@@ -63,6 +79,7 @@ fn filtered_sandboxes_keep_to_rules_hide_secrets_and_write_once() {
 
 #[test]
 fn teams_stay_apart_on_a_cluster_whose_sandboxes_sleep_and_whose_hosts_restart() {
+    raise_priority();
     let mut suite = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/teams/test"));
     suite.arg(tidepool_cluster_tests::program("tidepool-host").with_file_name(""));
     assert!(suite.status().unwrap().success());
@@ -103,9 +120,41 @@ fn e2b_gateway_speaks_https_and_takes_a_renewed_certificate() {
     assert!(refusal.contains(&file("key")), "{refusal}");
 }
 
+/// Runs files of `ops/python/tests`. Pytest imports no others, since a harness takes seconds.
+fn run_python_tests(patterns: &[&str]) {
+    let files = patterns.iter().map(|name| format!("test_{name}.py"));
+    let option = format!("python_files={}", Vec::from_iter(files).join(" "));
+    run_suite("ops/python/test", &["-o", &option]);
+}
+
+const OF_BUILDS: &[&str] = &["build*", "compose_projects", "groups"];
+const OF_ADAPTERS: &[&str] = &["*agent*", "compose", "harbor", "inspect*"];
+const OF_FAILOVERS: &[&str] = &["failover"];
+
 #[test]
-fn python_client_and_its_adapters_pass_their_suites() {
-    run_suite("ops/python/test", &[]);
+fn python_client_builds_images_and_runs_groups() {
+    run_python_tests(OF_BUILDS);
+}
+
+#[test]
+fn python_client_has_adapters_that_pass_the_suites_of_their_harnesses() {
+    run_python_tests(OF_ADAPTERS);
+}
+
+#[test]
+fn python_client_outlasts_its_hosts() {
+    run_python_tests(OF_FAILOVERS);
+}
+
+#[test]
+fn python_client_passes_all_other_tests() {
+    let others = [OF_BUILDS, OF_ADAPTERS, OF_FAILOVERS].concat();
+    let ignore = |name| format!("--ignore-glob=tests/test_{name}.py");
+    let options = Vec::from_iter(others.into_iter().map(ignore));
+    run_suite(
+        "ops/python/test",
+        &Vec::from_iter(options.iter().map(String::as_str)),
+    );
 }
 
 #[test]
@@ -138,7 +187,7 @@ fn port_and_files_reach_a_sandbox_after_its_failover() {
 
 #[test]
 fn copied_tree_comes_back_equal_after_a_restore() {
-    let (host, dir) = (TestHost::new(), tempfile::tempdir().unwrap());
+    let (host, dir) = (SharedHost::borrow(), tempfile::tempdir().unwrap());
     let local = |name: &str| dir.path().join(name).display().to_string();
     let make = "mkdir -p $0/a/empty; cd $0; head -c 5M /dev/urandom >'a/é x'; ln -s /absent link; \
                 echo 'echo ran' >run; chmod 755 run";
@@ -165,7 +214,7 @@ fn copied_tree_comes_back_equal_after_a_restore() {
 
 #[test]
 fn traps_in_a_sandbox_do_not_reach_the_host() {
-    let (host, dir) = (TestHost::new(), tempfile::tempdir().unwrap());
+    let (host, dir) = (SharedHost::borrow(), tempfile::tempdir().unwrap());
     let local = |name: &str| dir.path().join(name).display().to_string();
     std::fs::write(local("secret"), "host").unwrap();
     host.create("a");
@@ -202,7 +251,7 @@ fn traps_in_a_sandbox_do_not_reach_the_host() {
 
 #[test]
 fn interrupted_transfers_leave_no_process_and_no_turn() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let id = id_of(&host.create("a"));
     host.exec("a", "truncate -s 100M /large");
     let wait_for_processes =

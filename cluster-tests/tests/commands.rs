@@ -5,7 +5,7 @@ use std::process::{Child, Stdio};
 use serde_json::Value;
 use tidepool_cluster_tests::clients::ChildGuard;
 use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
-use tidepool_cluster_tests::{TestHost, wait_until};
+use tidepool_cluster_tests::{SharedHost, TestHost, wait_until};
 
 /// Starts a command in sandbox `a` without waiting for it.
 fn start(host: &TestHost, key: &str, script: &str) -> Child {
@@ -61,7 +61,7 @@ fn server_and_other_commands_run_side_by_side() {
 
 #[test]
 fn turns_of_many_commands_follow_one_another() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     let started: Vec<Child> = (0..8)
         .map(|n| {
@@ -90,7 +90,7 @@ fn turns_of_many_commands_follow_one_another() {
 
 #[test]
 fn long_command_goes_on_from_its_last_checkpoint() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let id = id_of(&host.create("a"));
     let script = "echo begun | tee -a /root/log; until [ -e /root/end ]; do sleep 0.1; done";
     let exec = [
@@ -124,7 +124,7 @@ fn long_command_goes_on_from_its_last_checkpoint() {
 
 #[test]
 fn restored_command_without_a_caller_gets_checkpoints() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     let client = start(&host, "k", "touch /begun; sleep 1000");
     let saved = host.exec("a", "until [ -e /begun ]; do sleep 0.1; done");

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use serde_json::Value;
 use tidepool_cluster_tests::output::{EXIT_INVALID, id_of, stdout_of, verdict_of};
-use tidepool_cluster_tests::{TestHost, program};
+use tidepool_cluster_tests::{SharedHost, TestHost, program};
 
 fn start_host_with_probes(set: &str) -> TestHost {
     TestHost::with_options(["--probes".into(), OsString::from(set)])
@@ -213,7 +213,7 @@ fn change_to_a_sleeping_process_by_another_one_is_captured() {
 
 #[test]
 fn change_of_memory_files_and_ipc_objects_is_captured() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     run_turn(&host, "echo x > /dev/shm/x", &["processes", "full"]);
     run_turn(&host, "cat /dev/shm/x", &["clean"]);
@@ -261,7 +261,7 @@ fn change_of_mounts_namespaces_or_kernel_settings_is_refused() {
 
 #[test]
 fn mounted_host_directory_is_named_as_not_covered() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let dir = tempfile::tempdir().expect("a directory");
     let mount = format!("{}:/host", dir.path().display());
     let args = [

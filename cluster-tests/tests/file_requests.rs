@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use tidepool_cluster_tests::TestHost;
+use tidepool_cluster_tests::SharedHost;
 use tidepool_cluster_tests::output::{exit_code_of, stdout_of};
 
 /// Keeps making and removing files in `/logs`, beside 100 that stay.
@@ -15,7 +15,7 @@ while True:
 
 #[test]
 fn copies_need_no_workdir_follow_links_and_skip_vanished_files() {
-    let (host, dir) = (TestHost::new(), tempfile::tempdir().unwrap());
+    let (host, dir) = (SharedHost::borrow(), tempfile::tempdir().unwrap());
     let local = |name: &str| dir.path().join(name).display().to_string();
     let print = |script: &str| stdout_of(&host.exec("a", script));
     let create = "sandbox create a small --workdir /code/new";

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use serde_json::Value;
 use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::output::{EXIT_UNAVAILABLE, id_of, stdout_of};
-use tidepool_cluster_tests::{CommandOutput, TestHost, wait_until};
+use tidepool_cluster_tests::{CommandOutput, SharedHost, TestHost, wait_until};
 
 #[test]
 fn failed_restore_of_processes_offers_the_files_and_the_checkpoint_stays_whole() {
@@ -44,7 +44,7 @@ fn failed_restore_of_processes_offers_the_files_and_the_checkpoint_stays_whole()
 
 #[test]
 fn command_that_is_lost_with_its_processes_does_not_run_again() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let id = id_of(&host.create("a"));
     let script = "echo began >> /root/log; exec sleep infinity";
     let args = ["exec", "a", "--key=long", "--", "sh", "-c", script];

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 use tidepool_cluster_tests::output::{EXIT_CONFLICT, exit_code_of, id_of, stdout_of};
-use tidepool_cluster_tests::{Fleet, TestHost};
+use tidepool_cluster_tests::{Fleet, SharedHost};
 
 /// Returns the values of a field of each fork.
 fn collect_field(forks: &Value, field: &str) -> BTreeSet<String> {
@@ -67,7 +67,7 @@ fn eight_agents_on_two_hosts_share_their_image_and_repository() {
 
 #[test]
 fn repeated_request_makes_and_restores_nothing_again() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let create = ["sandbox", "create", "a", "small", "--key", "k"];
     let id = id_of(&host.cli(create).json());
     assert_eq!(id_of(&host.cli(create).json()), id);

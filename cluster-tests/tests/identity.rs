@@ -2,7 +2,7 @@
 
 use tidepool_cluster_tests::counter::ask_counter;
 use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
-use tidepool_cluster_tests::{Fleet, TestHost, rootfs, run_command};
+use tidepool_cluster_tests::{Fleet, SharedHost, TestHost, rootfs, run_command};
 
 /// Answers each connection with a number, like the counter. It keeps a connection to each database
 /// and opens a short one for each request. Closing that would drop the locks of a stranger.
@@ -107,7 +107,7 @@ fn files_keep_their_numbers_in_restores_forks_and_on_another_host() {
 
 #[test]
 fn restore_names_an_open_file_that_lost_its_number() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let id = id_of(&host.create("a"));
     // The handle of the original is unusable, as on a host that unpacks its images.
     host.exec(
@@ -145,7 +145,7 @@ print(*map(next, walks), file=open("/tmp/said", "w"))' >/dev/null 2>&1"#;
 
 #[test]
 fn files_keep_their_times_and_listings_go_on_after_a_restore() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     host.exec("a", MAKE_FILES);
     host.exec("a", "mv /root/d/e /root/e");

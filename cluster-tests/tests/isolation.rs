@@ -4,8 +4,8 @@
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
-use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::{SharedHost, TestHost};
 
 /// A user without any rights.
 const NOBODY: &str = "65534";
@@ -49,7 +49,7 @@ fn user_of_the_host_cannot_run_setuid_program_of_a_sandbox() {
 
 #[test]
 fn root_inside_cannot_change_devices_of_the_host() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     // With a process to restore, CRIU makes the mounts: masked files are then the host's /dev/null.
     host.exec("a", "nohup sleep 1000 >/dev/null 2>&1 &");
@@ -65,7 +65,7 @@ fn root_inside_cannot_change_devices_of_the_host() {
 
 #[test]
 fn setuid_program_gives_root_inside_only_also_after_restores() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let id = id_of(&host.create("a"));
     host.exec("a", "cp /bin/bash /tmp/bash; chmod 4755 /tmp/bash");
     let as_nobody = |script: &str| {
@@ -101,7 +101,7 @@ fn setuid_program_gives_root_inside_only_also_after_restores() {
 
 #[test]
 fn nested_namespaces_work_only_on_request_and_their_changes_are_kept() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("plain");
     host.cli(["sandbox", "create", "a", "small", "--nested-namespaces"])
         .json();

@@ -7,7 +7,7 @@ use std::process::{Child, Stdio};
 
 use serde_json::Value;
 use tidepool_cluster_tests::output::{EXIT_CONFLICT, id_of, stdout_of};
-use tidepool_cluster_tests::{CommandOutput, TestHost, wait_until};
+use tidepool_cluster_tests::{CommandOutput, SharedHost, TestHost, wait_until};
 
 fn exec_args<'a>(key: &'a str, script: &'a str) -> [&'a str; 8] {
     ["exec", "a", "--key", key, "--", "sh", "-c", script]
@@ -65,7 +65,7 @@ fn repeated_key_returns_a_large_output_completely() {
 
 #[test]
 fn journaled_key_with_another_command_is_refused() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     run(&host, "k", "echo one");
     let refused = host.cli(exec_args("k", "echo two"));

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tidepool_cluster_tests::output::{
     EXIT_NOT_FOUND, EXIT_UNAVAILABLE, exit_code_of, id_of, stdout_of,
 };
-use tidepool_cluster_tests::{EXHAUST_MEMORY, TestHost, run_command, wait_until};
+use tidepool_cluster_tests::{EXHAUST_MEMORY, SharedHost, TestHost, run_command, wait_until};
 
 /// Starts a command in sandbox `a` and waits until its processes are there.
 fn start(host: &TestHost, key: &str, script: &str, processes: usize) -> Child {
@@ -78,7 +78,7 @@ os.mkdir("/held"); signal.sigwait([signal.SIGIO]); os.mkdir("/wanted"); signal.p
 
 #[test]
 fn command_that_is_still_starting_is_not_listed_as_detached() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let upper = host.upper_dir(&id_of(&host.create("a")));
     let holder = start(&host, "holder", HOLD_PROGRAM, 1);
     wait_until("the lease is taken", || upper.join("held").exists());
@@ -207,7 +207,7 @@ fn create_with_little_memory(host: &TestHost) -> String {
 
 #[test]
 fn command_killed_for_lack_of_memory_is_explained() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     create_with_little_memory(&host);
     let hog = "x = b'x' * (400 << 20)";
     let killed = host.cli(["exec", "a", "--", "python3", "-c", hog]);
@@ -231,7 +231,7 @@ fn command_killed_for_lack_of_memory_is_explained() {
 
 #[test]
 fn sandbox_that_runs_out_of_memory_is_restored_three_times() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let id = create_with_little_memory(&host);
     // The fourth death is final, until somebody restores it.
     for death_number in 1..=4 {
@@ -283,7 +283,7 @@ fn sandbox_that_ran_out_of_memory_without_a_daemon_is_restored_at_its_start() {
 
 #[test]
 fn sandbox_killed_from_outside_stays_dead() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let id = id_of(&host.create("a"));
     host.kill_sandbox(&id);
     let show = || host.cli(["sandbox", "show", "a"]).json();

@@ -12,7 +12,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 use tidepool_cluster_tests::output::{EXIT_UNAVAILABLE, exit_code_of, id_of};
-use tidepool_cluster_tests::{TestHost, wait_until};
+use tidepool_cluster_tests::{SharedHost, TestHost, wait_until};
 
 /// Keeps 100 MiB in memory and tells when it has them.
 const HOLD_MEMORY: &str = r#"nohup python3 -c '
@@ -51,7 +51,7 @@ fn run(host: &TestHost, name: &str, script: &str) -> Value {
 
 #[test]
 fn full_disk_of_a_sandbox_is_its_own_also_after_a_restore() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     create_with(&host, "hog", &["--disk", "100M"]);
     host.create("neighbour");
     let fill = "dd if=/dev/zero of=/root/big bs=1M 2>&1 | grep 'No space left' && \
@@ -122,7 +122,7 @@ fn garbage_of_removed_sandboxes_is_collected_when_the_disk_runs_short() {
 
 #[test]
 fn fork_bomb_finds_no_more_processes_than_its_limit() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let id = create_with(&host, "bomb", &["--pids", "100"]);
     host.create("neighbour");
     let bomb = "bomb() { bomb | bomb & }; bomb; sleep 100000";
@@ -146,7 +146,7 @@ fn fork_bomb_finds_no_more_processes_than_its_limit() {
 
 #[test]
 fn memory_of_processes_and_shared_files_is_limited_also_after_a_restore() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     create_with(&host, "hog", &["--memory", "200M"]);
     host.create("neighbour");
     let allocate = "! python3 -c 'b\"x\" * (300 << 20)'";

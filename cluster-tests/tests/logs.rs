@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use tidepool_cluster_tests::clients::ChildGuard;
 use tidepool_cluster_tests::output::{EXIT_INVALID, EXIT_NOT_FOUND, exit_code_of};
-use tidepool_cluster_tests::{TestHost, wait_until};
+use tidepool_cluster_tests::{SharedHost, TestHost, wait_until};
 use tidepool_proto::api::logs::LogEntry;
 
 /// Leaves a server behind that prints all that it gets.
@@ -79,7 +79,7 @@ impl Follower {
 
 #[test]
 fn output_of_commands_and_servers_is_shown_once_through_restores() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let run = |line: &str| host.cli(line.split(' ')).json();
     host.create("a");
     host.exec("a", "echo old; echo first");

@@ -6,7 +6,9 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
-use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, program, run_command, wait_until};
+use tidepool_cluster_tests::{
+    CommandOutput, Fleet, SharedHost, TestHost, program, run_command, wait_until,
+};
 
 fn check_machine(options: &[&str]) -> CommandOutput {
     let mut command = Command::new(program("tidepool-host"));
@@ -166,7 +168,7 @@ fn sandboxes_that_ran_come_back_after_a_power_failure() {
 
 #[test]
 fn init_ends_on_sigterm_from_outside_only() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let id = id_of(&host.create("a"));
     host.exec("a", "kill -TERM 1");
     assert_eq!(stdout_of(&host.exec("a", "echo alive")), "alive\n");

@@ -1,8 +1,8 @@
 //! A fork's file changes come back into the sandbox that it was forked from.
 
 use serde_json::{Value, json};
-use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::output::{EXIT_CONFLICT, EXIT_INVALID, stdout_of};
+use tidepool_cluster_tests::{SharedHost, TestHost};
 
 /// Runs a script that has to succeed, and returns what it prints.
 fn run(host: &TestHost, sandbox: &str, script: &str) -> String {
@@ -33,7 +33,7 @@ fn changes_of_a_fork_are_merged_into_the_running_sandbox() {
         test ! -e /etc/debian_version; grep -qx added /etc/issue; test ! -e gone
         test $(stat -c %u:%g:%a new/file) = 1000:7:640; test new/file -ef new/link
         test $(readlink new/etc) = /etc; grep -qx 1 /proc/$(pgrep -x sleep)/fd/3";
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("web");
     run(
         &host,
@@ -108,7 +108,7 @@ fn changes_of_a_fork_are_merged_into_the_running_sandbox() {
 
 #[test]
 fn sandboxes_without_a_common_checkpoint_are_not_merged() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("web");
     host.create("fork");
     let refused = host.cli(["checkpoint", "merge", "fork", "--into", "web"]);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tidepool_cluster_tests::output::{
     EXIT_CONFLICT, EXIT_INVALID, EXIT_NOT_FOUND, EXIT_UNAVAILABLE, id_of, stdout_of, verdict_of,
 };
-use tidepool_cluster_tests::{TestHost, rootfs, wait_until};
+use tidepool_cluster_tests::{SharedHost, TestHost, rootfs, wait_until};
 
 /// A server that counts its connections in memory and answers with the count.
 const COUNTER: &str = r#"
@@ -188,7 +188,7 @@ fn repeated_key_runs_its_command_once() {
 
 #[test]
 fn rollback_and_fork_restore_the_given_checkpoint() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     let one = host.exec("a", "echo one > /root/f");
     host.exec("a", "echo two > /root/f; touch /root/g");
@@ -223,7 +223,7 @@ fn rollback_and_fork_restore_the_given_checkpoint() {
 
 #[test]
 fn fork_of_a_running_sandbox_has_its_processes() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     start_counter(&host, "a");
     let before = ask_counter(&host, "a");
@@ -422,7 +422,7 @@ fn client_that_dies_during_its_input_does_not_block_the_sandbox() {
 
 #[test]
 fn program_that_cannot_start_exits_as_in_a_shell() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     for (program, code) in [("nope", 127), ("/etc/passwd", 126)] {
         let key = format!("key-{code}");

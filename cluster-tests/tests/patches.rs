@@ -8,7 +8,7 @@ use std::process::Command;
 
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::{EXIT_INVALID, EXIT_NOT_FOUND, exit_code_of};
-use tidepool_cluster_tests::{CommandOutput, TestHost};
+use tidepool_cluster_tests::{CommandOutput, SharedHost, TestHost};
 use tidepool_proto::api::changes::{LeftOutReason, Patch, PatchQuery};
 
 /// Makes the first or the second state of `/etc`, which also has files of the image.
@@ -67,7 +67,7 @@ const BEYOND_LIMITS: &str = "mkdir -p /w/empty /w/cache /w/.GIT; cd /w; echo a >
 
 #[test]
 fn git_turns_the_files_of_one_checkpoint_into_those_of_another() {
-    let (host, dir) = (TestHost::new(), tempfile::tempdir().unwrap());
+    let (host, dir) = (SharedHost::borrow(), tempfile::tempdir().unwrap());
     host.create("web");
     let [first, second] = ["first", "second"].map(|state| {
         host.cli(["exec", "web", "python3", "-c", STATES, state])

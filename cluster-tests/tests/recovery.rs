@@ -6,8 +6,8 @@ mod memory_pages;
 use std::process::Stdio;
 
 use serde_json::Value;
-use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::{SharedHost, TestHost};
 
 /// Runs a script in sandbox `a` as one turn, which has to succeed.
 fn run_turn(host: &TestHost, script: &str) -> Value {
@@ -30,7 +30,7 @@ fn file_in_a_directory_copied_up_by_a_dump_is_restored() {
 /// CRIU names such a file `link_remap.N`. The sandbox's own files of such names must survive.
 #[test]
 fn open_file_whose_hard_link_was_removed_is_restored() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     run_turn(
         &host,
@@ -53,7 +53,7 @@ fn open_file_whose_hard_link_was_removed_is_restored() {
 /// CRIU refuses to restore a process whose open file is missing or has another size.
 #[test]
 fn file_held_by_a_process_is_restored_after_others_changed_it() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     // Each case has four scripts: prepare the file, hold it, change it, check it after a restore.
     let cases = [
         (
@@ -105,7 +105,7 @@ fn file_held_by_a_process_is_restored_after_others_changed_it() {
 
 #[test]
 fn dump_of_a_process_that_starts_programs_all_the_time_succeeds() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     run_turn(
         &host,
@@ -126,7 +126,7 @@ X
 /// Unlike `bash`, the image's `sh` keeps `/dev/tty` open, which CRIU refuses.
 #[test]
 fn shells_in_tmux_that_hold_dev_tty_are_restored() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     let type_line = |session: &str, line: &str| {
         let send = format!("tmux send -t {session} '{line}; echo >/tmp/done' Enter");
@@ -234,7 +234,7 @@ fn daemon_with_another_store_or_a_damaged_key_refuses_to_run_and_removes_nothing
 
 #[test]
 fn sandbox_resolves_its_own_host_name() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     let resolve = "python3 -c 'import socket; print(socket.gethostbyname(socket.gethostname()))'";
     assert_eq!(stdout_of(&host.exec("a", resolve)), "127.0.0.1\n");
@@ -261,7 +261,7 @@ fn dead_sandbox_is_restored_into_the_room_of_its_old_files() {
 
 #[test]
 fn hooks_run_before_checkpoints_and_after_restores() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     let write_hooks = "mkdir -p /etc/tidepool && cd /etc/tidepool &&
         printf '#!/bin/sh\necho restored >> /root/log' > on-restore &&
@@ -278,7 +278,7 @@ fn hooks_run_before_checkpoints_and_after_restores() {
 #[test]
 fn fork_has_its_own_host_name_and_machine_id() {
     const PARENT_ID: &str = "0123456789abcdef0123456789abcdef";
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     run_turn(&host, &format!("echo {PARENT_ID} > /etc/machine-id"));
     let show = "cat /proc/sys/kernel/hostname /etc/machine-id";
@@ -325,7 +325,7 @@ fcntl.lockf(open('/root/db', 'r+b'), fcntl.LOCK_EX | fcntl.LOCK_NB)\" 2>/dev/nul
 
 #[test]
 fn move_and_chmod_in_shared_memory_are_restored() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     run_turn(&host, "mkdir /dev/shm/a; touch /dev/shm/a/b");
     run_turn(&host, "mv /dev/shm/a/b /dev/shm/b");
@@ -338,7 +338,7 @@ fn move_and_chmod_in_shared_memory_are_restored() {
 
 #[test]
 fn large_process_whose_name_is_not_utf8_is_restored() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     let hold = r#"python3 -c 'import os, time
 open("/proc/self/comm", "wb", 0).write(b"odd\xff")
@@ -351,7 +351,7 @@ os.fork() or time.sleep(1000)'"#;
 
 #[test]
 fn writes_through_a_mapping_at_a_low_address_are_restored() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     let serve = r#"cd /root; mkfifo ask done; echo 0 >f; python3 -c 'import ctypes, os
 page = ctypes.CDLL(None).mmap(0x200000, 4096, 3, 1, os.open("f", os.O_RDWR), 0)
@@ -370,7 +370,7 @@ if os.fork() == 0:
 
 #[test]
 fn second_waiting_datagram_is_restored() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     let run_python = |code: &str| {
         let socket = "import os, socket; s = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)";

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of, verdict_of};
-use tidepool_cluster_tests::{TestHost, wait_until};
+use tidepool_cluster_tests::{SharedHost, TestHost, wait_until};
 
 /// Starts a server that wakes up every 10 ms.
 const TICKER: &str = "python3 -ISc 'import time\nwhile True: time.sleep(0.01)' >/dev/null 2>&1 &";
@@ -33,7 +33,7 @@ fn wait_for_kept_dump(host: &TestHost, name: &str, script: &str) {
 #[test]
 #[cfg_attr(not(target_arch = "x86_64"), ignore = "the probes need x86-64")]
 fn command_keeps_the_dump_and_planned_checkpoints_do_not() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     start_ticker(&host, "a");
     wait_for_kept_dump(&host, "a", "date +%N >/root/stamp");
     let stamp = stdout_of(&host.exec("a", "cat /root/stamp"));
@@ -80,7 +80,7 @@ fn turns_that_keep_the_dump_do_not_put_off_the_idle_checkpoint() {
 #[test]
 #[cfg_attr(not(target_arch = "x86_64"), ignore = "the probes need x86-64")]
 fn server_that_polls_keeps_what_it_saw_in_a_file_that_is_gone() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let create = "sandbox create a small --skip-untouched-servers";
     let id = id_of(&host.cli(create.split(' ')).json());
     let poller = "python3 -ISc 'import ctypes, os, time
@@ -119,7 +119,7 @@ fn host_without_probes_dumps_and_says_why() {
 
 #[test]
 fn sleeping_watcher_is_dumped_when_its_directory_gets_another_path() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     let watch = "mkdir -p /root/old/dir; python3 -ISc 'import ctypes, os
 libc = ctypes.CDLL(None)

@@ -10,9 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from hosts import run_hosts, wait_until
+from hosts import run_hosts
 
 from conftest import BINARIES, COUNT, COUNTER, ROOTS, long, recover, refused, run
+from launcher import wait_until
 
 RANDOM = "od -An -N16 -tx1 /dev/urandom"
 POWER_OFF = "python3 -c 'import ctypes; ctypes.CDLL(None).reboot(0x4321FEDC)'"

@@ -1,7 +1,7 @@
 """Starts and ends daemons for the demo, the manual, the benchmarks and the tests in Python.
 
-It uses only the standard library, because the demo runs on a fresh machine. Each of its errors is
-an `OSError`.
+It uses only the standard library, because the demo runs on a fresh machine. Each error that it
+raises is an `OSError`.
 """
 
 import ctypes
@@ -14,6 +14,10 @@ from pathlib import Path
 
 CLONE_NEWNET = 0x40000000
 WAIT_LIMIT_S = 300
+
+
+class CliError(Exception):
+    """A command has failed. In `wait_until`, that counts as "not yet"."""
 
 
 class Daemon(subprocess.Popen[bytes]):
@@ -65,10 +69,16 @@ def wait_until(
     event: str, has_happened: Callable[[], object], limit_s: float = WAIT_LIMIT_S
 ) -> None:
     began = time.monotonic()
-    while not has_happened():
+    while True:
+        cause = ""
+        try:
+            if has_happened():
+                return
+        except CliError as error:
+            cause = f": {error}"
         waited_s = time.monotonic() - began
         if waited_s > limit_s:
-            raise TimeoutError(f"waited {limit_s} s in vain until {event}")
+            raise TimeoutError(f"waited {limit_s} s in vain until {event}{cause}")
         # A long wait asks seldom, and leaves the CPUs to the daemons.
         time.sleep(min(0.02 + waited_s / 10, 0.2))
 

@@ -5,7 +5,7 @@
 declare -A PART_FILTERS=(
     [agents]='binary(end_to_end) & test(/^(agents|providers)::/)'
     [api]='binary(end_to_end) & test(/^(api|console)::/)'
-    [chaos]='package(tidepool-chaos-bench)'
+    [chaos]='package(tidepool-chaos-bench) - test(/_of_release_/)'
     [clients]='binary(end_to_end) & test(/^clients::/)'
     [clusters]='binary(end_to_end) & test(/^(backups|cluster|failover)::/)'
     [fuzzers]='package(tidepool-effect-fuzz)'
@@ -13,7 +13,7 @@ declare -A PART_FILTERS=(
     [hostile]='package(tidepool-hostile-fuzz)'
     [microvms]='binary(end_to_end) & test(/^microvms::/)'
     [programs]='binary(end_to_end) & test(/^(images|programs)::/)'
-    [upgrades]='binary(end_to_end) & test(/^upgrade::/)'
+    [upgrades]='(binary(end_to_end) & test(/^upgrade::/)) | (binary(chaos) & test(/_of_release_/))'
 )
 PART_FILTERS[rest]="not ($(printf '(%s) | ' "${PART_FILTERS[@]}")none())"
 

@@ -71,11 +71,6 @@ impl World {
         images: Arc<Images>,
     ) -> Self {
         let dir = TempDir::with_prefix_in("tp-chaos-", "/var/tmp").expect("a directory");
-        let version = if setup.is_mixed {
-            Version::V0_4
-        } else {
-            version
-        };
         let machines = Machines::start(setup, release, version);
         let netns = machines.network().open(CLIENT).expect("a namespace");
         let listener = run_in(&netns, || TcpListener::bind((ip(CLIENT), REGISTRY_PORT)));
@@ -190,11 +185,10 @@ impl World {
     }
 
     /// Returns whether any sandbox may go back to its last checkpoint at present. A machine's
-    /// shutdown is a planned stop, which release 0.3 did not promise to be without loss. The older
-    /// hosts of a mixed cluster lose ignored files at a planned stop.
+    /// shutdown is a planned stop, which release 0.3 did not promise to be without loss.
     pub(crate) fn may_lose_work(&self) -> bool {
         let is_unplanned = self.open_fault.is_some_and(|fault| fault != Fault::Reboot);
-        is_unplanned || self.may_have_killed || self.version < Version::V0_4 || self.setup.is_mixed
+        is_unplanned || self.may_have_killed || self.version < Version::V0_4
     }
 
     /// Notes that a sandbox may have gone back to its last checkpoint, without a planned stop.

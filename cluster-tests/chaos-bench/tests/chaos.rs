@@ -36,6 +36,7 @@ fn expect_finding(release: &str, seed: u64, text: &str) {
 }
 
 #[test]
+#[ignore = "builds another release: ops/test --long"]
 fn loss_of_release_38169c27_is_found() {
     expect_finding("38169c27", 20, "chunk");
 }

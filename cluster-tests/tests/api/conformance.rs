@@ -48,6 +48,8 @@ fn run_schemathesis(options: &str) {
             .env("TIDEPOOL_TEST_SCRATCH", scratch)
             .env("TIDEPOOL_TEST_URL", url)
             .env("no_proxy", "*")
+            // Each connection would load all public roots, although it verifies nothing.
+            .env("SSL_CERT_FILE", certificate.join("ca.pem"))
             .status();
         assert!(status.expect("schemathesis runs").success());
     });

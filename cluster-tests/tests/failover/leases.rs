@@ -96,7 +96,11 @@ fn frozen_disk_costs_only_its_own_host_and_an_outdated_one_is_named() {
 
 #[test]
 fn guard_is_replaced_after_an_upgrade_a_kill_and_a_change_of_the_state_directory() {
-    let mut fleet = Fleet::of_release(1, &Release::find("38169c27"));
+    check_replacements_of_the_guard(crate::upgrade::LAST);
+}
+
+pub(crate) fn check_replacements_of_the_guard(release: &str) {
+    let mut fleet = Fleet::of_release(1, &Release::find(release));
     let [id, paused] = ["a", "paused"].map(|name| id_of(&fleet.host(0).create(name)));
     start_counter(fleet.host(0), "a");
     fleet.host(0).cli(["sandbox", "pause", "paused"]).json();

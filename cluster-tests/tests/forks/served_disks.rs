@@ -16,6 +16,9 @@ use crate::round_trips::count_parts;
 
 const MAKE_FILES: &str = "cd /root; for f in a b c; do head -c 3M /dev/urandom > $f; done
     sha256sum a b c > sums";
+/// Keeps those files out of the pieces that a container's start reads. A start that meets damage
+/// fails, since the old disk gives chunks back only once it has been replaced.
+const MAKE_MARGINS: &str = "cd /root; for f in 0 z; do head -c 256K /dev/urandom > $f; done";
 const CHECK_FILES: &str = "cd /root; sha256sum --quiet --ignore-missing -c sums";
 /// Writes and checks random sectors of `a` without the page cache, until `/root/stop` exists.
 const CHURN: &str = r#"
@@ -302,6 +305,7 @@ fn wait_for_end_of_replaced_disks(host: &TestHost) {
 fn replaced_disk_gives_lost_chunks_back_and_verify_finds_damage_first() {
     let host = TestHost::with_options(["--keep-disk=256MiB".into()]);
     host.create("a");
+    run_inside(&host, MAKE_MARGINS);
     let write_and_damage = |script| {
         let spared = measure_segments(&host);
         let turn = run_inside(&host, script)["turn"]["turn"].clone();
@@ -342,7 +346,9 @@ fn replaced_disk_gives_lost_chunks_back_and_verify_finds_damage_first() {
 #[test]
 fn replaced_disk_with_a_server_outlives_its_daemon_and_gives_lost_chunks_back() {
     let mut host = TestHost::with_options(["--keep-disk=256MiB".into()]);
-    let (id, spared) = (id_of(&host.create("a")), measure_segments(&host));
+    let id = id_of(&host.create("a"));
+    run_inside(&host, MAKE_MARGINS);
+    let spared = measure_segments(&host);
     run_inside(&host, MAKE_FILES);
     host.cli(["restore", "--force", "--verify", "a"]).json();
     assert!(!Base::open(&host, &id).read_marks().contains(&0));

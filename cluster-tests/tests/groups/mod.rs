@@ -12,7 +12,7 @@ use tidepool_cluster_tests::output::{exit_code_of, stdout_of};
 use tidepool_proto::api::CreateSandbox;
 
 /// A script that prints the next number of the lasting connection.
-const ASK: &str = "exec 3<>/dev/tcp/127.0.0.1/5000 && echo >&3 && cat <&3";
+pub(crate) const ASK: &str = "exec 3<>/dev/tcp/127.0.0.1/5000 && echo >&3 && cat <&3";
 
 fn read_beside(file: &str) -> String {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/groups");
@@ -27,13 +27,13 @@ fn build_request(name: &str, group: Value) -> CreateSandbox {
     }
 }
 
-fn create_group(host: &TestHost, name: &str, group: Value) {
+pub(crate) fn create_group(host: &TestHost, name: &str, group: Value) {
     let call = calls::create_sandbox(&build_request(name, group));
     host.api().ask(call).expect("the group starts");
 }
 
 /// Returns a group whose `app` keeps a connection to `db`, which it knows as `store`.
-fn describe_pair() -> Value {
+pub(crate) fn describe_pair() -> Value {
     let program = read_beside("pair.py");
     let check = json!({"argv": ["bash", "-c", ": </dev/tcp/127.0.0.1/5000"]});
     json!({
@@ -67,7 +67,7 @@ fn exec_in(host: &TestHost, place: &str, script: &str) -> Value {
 
 /// As [`exec_in`], for a script that must succeed. Returns its output without the last line feed.
 #[track_caller]
-fn run_in(host: &TestHost, place: &str, script: &str) -> String {
+pub(crate) fn run_in(host: &TestHost, place: &str, script: &str) -> String {
     let result = exec_in(host, place, script);
     if exit_code_of(&result) != Some(0) {
         let sandbox = place.split('/').next().unwrap_or_default();

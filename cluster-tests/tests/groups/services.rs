@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::{EXIT_INVALID, exit_code_of, verdict_of};
-use tidepool_cluster_tests::{TestHost, wait_until};
+use tidepool_cluster_tests::{SharedHost, TestHost, wait_until};
 
 use super::{ASK, build_request, create_group, describe_pair, exec_in, run, run_in};
 use crate::logs::read_log;
@@ -30,7 +30,7 @@ fn can_connect(host: &TestHost, place: &str, to: &str) -> bool {
 
 #[test]
 fn services_are_apart_and_only_those_that_ran_are_dumped() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     create_group(&host, "g", describe_five());
     assert_eq!(run_in(&host, "g/alone", "cat /root/tries"), "try\ntry");
     check_isolation(&host);
@@ -110,7 +110,7 @@ fn check_stop(host: &TestHost) {
 
 #[test]
 fn group_that_cannot_start_tells_why_and_leaves_nothing() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let refuse = |service: Value, expected: &str| {
         let request = build_request("g", json!({"services": [service]}));
         let failure = host.api().expect_failure(calls::create_sandbox(&request));

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use serde_json::Value;
 use tempfile::TempDir;
 use tidepool_cluster_tests::output::{EXIT_NOT_FOUND, EXIT_UNAVAILABLE, id_of, stdout_of};
-use tidepool_cluster_tests::{Fleet, TestHost, wait_until};
+use tidepool_cluster_tests::{Fleet, SharedHost, TestHost, wait_until};
 
 use super::run;
 
@@ -114,7 +114,7 @@ fn result_returns_before_its_checkpoint_and_the_next_command_after_it() {
 
 #[test]
 fn restore_runs_an_unsaved_command_again_and_a_rollback_gives_it_up() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let sandbox = Journaled::create(&host);
     let first = sandbox.run_unsaved(&host, "first", SAME);
     sandbox.kill(&host);

@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use tidepool_cluster_tests::output::{id_of, stdout_of};
-use tidepool_cluster_tests::{CommandOutput, TestHost, wait_until};
+use tidepool_cluster_tests::{CommandOutput, SharedHost, TestHost, wait_until};
 
 use super::{create_with, run};
 
@@ -23,7 +23,7 @@ fn count_throttlings(host: &TestHost, id: &str) -> u64 {
 
 #[test]
 fn cpu_limit_holds_after_a_restore_and_in_a_fork() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let id = create_with(&host, "a", &["--cpus", "0.1"]);
     run(&host, "a", "while :; do :; done >/dev/null 2>&1 &");
     let wait_for_limit =

@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 use tidepool_cluster_tests::output::{EXIT_INVALID, exit_code_of, stdout_of};
-use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, program, wait_until};
+use tidepool_cluster_tests::{CommandOutput, Fleet, SharedHost, TestHost, program, wait_until};
 
 use super::{create_with, run};
 use crate::logs::{Follower, SERVER, read_log, serve};
@@ -38,7 +38,7 @@ fn assert_has_grown(host: &TestHost, name: &str) {
 
 #[test]
 fn raised_limits_apply_at_once_and_last_and_processes_stay() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let limits = ["--memory=32M", "--pids=12", "--disk=16M", "--cpus=1"];
     let id = create_with(&host, "a", &limits);
     run(&host, "a", SERVER);

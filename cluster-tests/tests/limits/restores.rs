@@ -3,7 +3,7 @@
 use std::fs;
 
 use tidepool_cluster_tests::output::{id_of, stdout_of};
-use tidepool_cluster_tests::{TestHost, wait_until};
+use tidepool_cluster_tests::{SharedHost, TestHost, wait_until};
 
 use super::{create_with, run};
 
@@ -27,7 +27,7 @@ const FILL_MEMORY: &str = "exec dd if=/dev/zero of=/dev/shm/fill bs=512k";
 
 #[test]
 fn sandbox_without_free_inodes_is_restored_and_gets_no_more() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     create_with(&host, "a", &["--disk", "16M"]);
     run(&host, "a", TAKE_INODES);
     let count_files = |name| stdout_of(&run(&host, name, COUNT_FILES));
@@ -42,7 +42,7 @@ fn sandbox_without_free_inodes_is_restored_and_gets_no_more() {
 
 #[test]
 fn sandbox_at_its_limit_of_pids_or_memory_is_restored_under_that_limit() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let id = create_with(&host, "pids", &["--pids", "8"]);
     run(&host, "pids", TAKE_PIDS);
     wait_until("all pids are taken", || host.processes(&id).len() == 8);
@@ -100,7 +100,7 @@ fn orphans_that_shared_memory_are_restored_and_their_limit_returns() {
 
 #[test]
 fn restore_makes_missing_mount_points_and_restricts_devices() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let [outer, inner] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
     fs::write(inner.path().join("f"), "inner").expect("written");
     let mounts = [

@@ -3,7 +3,7 @@
 use rustix::process::{Pid, Signal, kill_process};
 use tidepool_cluster_tests::output::{exit_code_of, stdout_of};
 use tidepool_cluster_tests::plain_runc::PlainContainer;
-use tidepool_cluster_tests::{TestHost, rootfs, wait_until};
+use tidepool_cluster_tests::{SharedHost, TestHost, rootfs, wait_until};
 
 const TABLE: &str = include_str!("blocked_calls.py");
 /// The results under plain runc. The guests compare with them too.
@@ -103,7 +103,7 @@ fn calls_go_on_without_ebpf() {
 
 #[test]
 fn random_bytes_are_whole_after_dumps_and_pauses() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     create_box(&host);
     run_python(&host, "box", TABLE, &["start", "generates"]);
     stop_in_all_ways(&host);
@@ -137,7 +137,7 @@ fn start_blocked(host: &TestHost, id: &str, statement: &str, numbers: &[&str]) -
 
 #[test]
 fn main_threads_sleep_on_and_signal_during_a_dump_ends_their_calls() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     let id = create_box(&host);
     let pids = [
         start_blocked(&host, &id, "c.pause()", &["34"]),

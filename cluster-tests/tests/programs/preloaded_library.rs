@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use tidepool_cluster_tests::output::{exit_code_of, stdout_of};
-use tidepool_cluster_tests::{TestHost, run_command};
+use tidepool_cluster_tests::{SharedHost, run_command};
 
 const SOURCE: &str = include_str!("preloaded_library.c");
 /// The compiler's options for a program that names the loader and needs no C library, as Go makes
@@ -37,7 +37,7 @@ pub(crate) fn compile_program(path: &Path, options: &str) {
 
 #[test]
 fn programs_of_every_kind_run_before_and_after_a_restore() {
-    let (host, dir) = (TestHost::new(), tempfile::tempdir().unwrap());
+    let (host, dir) = (SharedHost::borrow(), tempfile::tempdir().unwrap());
     let kinds = dir.path().join("kinds");
     std::fs::create_dir(&kinds).unwrap();
     std::fs::set_permissions(&kinds, PermissionsExt::from_mode(0o755)).unwrap();

@@ -8,6 +8,8 @@ use tidepool_cluster_tests::{
     CommandOutput, StoreProcess, TestHost, issue_certificate, wait_until,
 };
 
+use super::THIRD;
+
 const PREPARE: &str = "mkdir -p /w/src /w/doc /w/out; seq 2000 > /w/src/a; seq 3000 > /w/src/b; \
     ln /w/src/b /w/doc/link";
 const IGNORABLE: &str = "touch /w/src/a; seq 900000 > /w/out/large.tmp";
@@ -50,8 +52,9 @@ fn break_checkpoints(host: &TestHost) -> String {
 }
 
 #[test]
+#[ignore = "builds another release: ops/test --long"]
 fn checkpoints_that_lack_chunks_heal_after_the_upgrade() {
-    let mut host = TestHost::of_release(&Release::find("38169c27"));
+    let mut host = TestHost::of_release(&Release::find(THIRD));
     let files = break_checkpoints(&host);
     let count = ask_counter(&host, "running").unwrap();
     host.stop();
@@ -100,6 +103,7 @@ fn checkpoints_that_lack_chunks_heal_after_the_upgrade() {
 }
 
 #[test]
+#[ignore = "builds another release: ops/test --long"]
 fn store_makes_a_host_that_names_collected_chunks_capture_again() {
     let dir = tempfile::tempdir_in("/var/tmp").unwrap();
     let data = dir.path().join("data");
@@ -107,7 +111,7 @@ fn store_makes_a_host_that_names_collected_chunks_capture_again() {
     let [identity, operator] =
         ["host", "operator"].map(|role| issue_certificate(&data, role, &dir.path().join(role)));
     let mut host = TestHost::prepare();
-    host.use_release(Some(&Release::find("38169c27")));
+    host.use_release(Some(&Release::find(THIRD)));
     host.add_option("--store", &store.addr);
     host.add_option("--store-identity", identity);
     host.start();

@@ -5,12 +5,13 @@ use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::output::{exit_code_of, stdout_of};
 use tidepool_cluster_tests::release::Release;
 
-use super::upgrade_daemon;
+use super::{FOURTH, upgrade_daemon};
 use crate::programs::preloaded_library::{WITHOUT_LIBC, compile_program};
 
 #[test]
+#[ignore = "builds another release: ops/test --long"]
 fn sandbox_of_0_4_runs_programs_without_libc_and_keeps_its_processes() {
-    let mut host = TestHost::of_release(&Release::find("48473922"));
+    let mut host = TestHost::of_release(&Release::find(FOURTH));
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("bare");
     compile_program(&program, WITHOUT_LIBC);

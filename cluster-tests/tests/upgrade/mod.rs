@@ -4,8 +4,10 @@
 //! does the checks, unless they concern something new.
 
 mod agent;
+mod groups;
 mod healing;
 mod library;
+mod lifetimes;
 mod microvm;
 mod needs;
 mod old_init;
@@ -30,8 +32,10 @@ const FIRST: &str = "1415aa3";
 const SECOND: &str = "b337477";
 /// The release without needs, rows, sleep and microVMs.
 const THIRD: &str = "38169c27";
-/// The newest release.
-const LAST: &str = "48473922";
+/// The release without groups, volumes, logs and lifetimes.
+const FOURTH: &str = "48473922";
+/// The newest release. Only the long run builds the others.
+pub(crate) const LAST: &str = "38eb4a7d";
 
 fn upgrade_daemon(host: &mut TestHost) {
     host.stop();
@@ -96,7 +100,13 @@ fn state_of_the_last_release_opens_whole_and_its_clients_work() {
 }
 
 #[test]
-#[ignore = "repeats the test of the last release: ops/test --long"]
+#[ignore = "builds another release: ops/test --long"]
+fn state_of_the_fourth_release_opens_whole_and_its_clients_work() {
+    check_state_and_clients(FOURTH, 0);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
 fn state_of_the_third_release_opens_whole_and_its_clients_work() {
     check_state_and_clients(THIRD, 0);
 }
@@ -108,6 +118,7 @@ fn state_of_the_second_release_opens_whole_and_its_clients_work() {
 }
 
 #[test]
+#[ignore = "builds another release: ops/test --long"]
 fn git_loses_the_setting_of_a_release_and_keeps_that_of_a_user() {
     let mut host = TestHost::of_release(&Release::find(THIRD));
     let names = ["running", "stopped"];
@@ -128,6 +139,12 @@ fn git_loses_the_setting_of_a_release_and_keeps_that_of_a_user() {
             "{name}"
         );
     }
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn guard_of_the_third_release_is_replaced() {
+    crate::failover::leases::check_replacements_of_the_guard(THIRD);
 }
 
 /// During a rolling upgrade, a sandbox can fail over to a host that still waits for its turn.

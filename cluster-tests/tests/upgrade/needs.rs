@@ -56,6 +56,7 @@ fn start_upgraded_fleet() -> Fleet {
 }
 
 #[test]
+#[ignore = "builds another release: ops/test --long"]
 fn released_host_refuses_a_sandbox_with_needs_and_serves_the_others() {
     let mut fleet = start_upgraded_fleet();
     assert_eq!(

@@ -4,12 +4,13 @@ use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::output::stdout_of;
 use tidepool_cluster_tests::release::Release;
 
-use super::{LAST, run_line, upgrade_daemon};
+use super::{FOURTH, run_line, upgrade_daemon};
 use crate::logs::{SERVER, read_log, serve};
 
 #[test]
-fn sandbox_with_the_init_of_the_last_release_has_copies_logs_and_new_limits() {
-    let mut host = TestHost::of_release(&Release::find(LAST));
+#[ignore = "builds another release: ops/test --long"]
+fn sandbox_with_the_init_of_0_4_has_copies_logs_and_new_limits() {
+    let mut host = TestHost::of_release(&Release::find(FOURTH));
     run_line(
         &host,
         "sandbox create a small -w /srv --disk 16M --memory 32M",

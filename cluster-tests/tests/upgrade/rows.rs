@@ -12,7 +12,7 @@ use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{CommandOutput, TestHost};
 use tidepool_proto::api::egress::SetSecret;
 
-use super::{LAST, run_line, upgrade_daemon};
+use super::{FOURTH, LAST, run_line, upgrade_daemon};
 
 const HOST: u64 = 1;
 const SERVER: u64 = 2;
@@ -81,6 +81,16 @@ fn write_ledger(host: &TestHost) {
 
 #[test]
 fn rows_and_sleepers_of_the_last_release_open_whole() {
+    check_rows_and_sleepers(LAST);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn rows_and_sleepers_of_the_fourth_release_open_whole() {
+    check_rows_and_sleepers(FOURTH);
+}
+
+fn check_rows_and_sleepers(release: &str) {
     let network = TestNetwork::new([HOST, SERVER]);
     let listener = run_in(&network.open(SERVER).unwrap(), || {
         TcpListener::bind((ip(SERVER), 80))
@@ -88,7 +98,7 @@ fn rows_and_sleepers_of_the_last_release_open_whole() {
     // Any server that counts its requests will do.
     let server = Registry::start_on(listener.unwrap());
     let mut host = TestHost::in_network(network.open(HOST).unwrap(), Vec::new());
-    host.use_release(Some(&Release::find(LAST)));
+    host.use_release(Some(&Release::find(release)));
     host.start();
     host.import_small();
     let tokens = write_team(&host);

@@ -5,12 +5,12 @@ use tidepool_cluster_tests::Fleet;
 use tidepool_cluster_tests::output::stdout_of;
 use tidepool_cluster_tests::release::Release;
 
-use super::{LAST, run_line};
+use super::{FOURTH, run_line};
 
 #[test]
 #[ignore = "starts two releases, and backs up an image: ops/test --long"]
-fn last_release_collects_no_volume_and_leaves_its_writer_alone() {
-    let mut fleet = Fleet::of_release(1, &Release::find(LAST));
+fn release_0_4_collects_no_volume_and_leaves_its_writer_alone() {
+    let mut fleet = Fleet::of_release(1, &Release::find(FOURTH));
     fleet.add_host_without_store();
     let (old, new) = (fleet.host(0), fleet.host(1));
     run_line(new, "volume create data");

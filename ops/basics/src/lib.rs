@@ -1,4 +1,5 @@
-//! Small tools that several programs need: the wall clock, and locks by name.
+//! Small tools that several programs need: the wall clock, locks by name, and the start of tasks.
 
 pub mod clock;
 pub mod keyed_locks;
+pub mod tasks;

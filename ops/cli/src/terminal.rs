@@ -4,6 +4,7 @@ use std::io::IsTerminal;
 use std::sync::{Mutex, PoisonError};
 
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use tidepool_basics::tasks;
 use tidepool_proto::api::Resize;
 
 use crate::failure::Failure;
@@ -58,7 +59,7 @@ pub(crate) async fn ask_secret(prompt: &str) -> Result<String, Failure> {
     tcsetattr(stdin, OptionalActions::Now, &hidden).map_err(|e| failed(e.into()))?;
     eprint!("{prompt}");
     // In a thread, so that Ctrl-C ends the command and restores the terminal.
-    let line = tokio::task::spawn_blocking(|| std::io::stdin().lines().next().transpose());
+    let line = tasks::spawn_blocking(|| std::io::stdin().lines().next().transpose());
     let line = line.await.map_err(|e| failed(e.into()))?;
     Ok(line.map_err(failed)?.unwrap_or_default())
 }

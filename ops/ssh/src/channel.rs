@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use russh::server::Msg;
 use russh::{Channel, ChannelMsg, ChannelReadHalf, ChannelWriteHalf};
+use tidepool_basics::tasks;
 use tidepool_proto::api::OutputStream;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -41,7 +42,7 @@ impl ClientChannel {
         let (to_requests, requests) = unbounded_channel();
         let closed = CancellationToken::new();
         let reader_ends = closed.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let sort = sort_messages(read_half, to_input, to_requests, &flow);
             reader_ends.run_until_cancelled(sort).await;
             reader_ends.cancel();

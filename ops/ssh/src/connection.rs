@@ -8,6 +8,7 @@ use russh::keys::PrivateKey;
 use russh::keys::ssh_key::private::Ed25519Keypair;
 use russh::server::{Auth, ChannelOpenHandle, Config, Handler, Msg, Session};
 use russh::{Channel, ChannelId, Pty};
+use tidepool_basics::tasks;
 use tidepool_host_client::ClientError;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::AbortOnDropHandle;
@@ -93,7 +94,7 @@ impl Handler for Connection {
         _: &mut Session,
     ) -> Result<(), SshError> {
         let channel = ClientChannel::new(channel, self.flow.clone());
-        tokio::spawn(serve_session(self.login()?, channel));
+        tasks::spawn(serve_session(self.login()?, channel));
         reply.accept().await;
         Ok(())
     }
@@ -110,7 +111,7 @@ impl Handler for Connection {
     ) -> Result<(), SshError> {
         let (login, flow) = (self.login()?, self.flow.clone());
         let address = (host.to_owned(), port);
-        tokio::spawn(forward_inward(login, address, (channel, reply), flow));
+        tasks::spawn(forward_inward(login, address, (channel, reply), flow));
         Ok(())
     }
 
@@ -126,7 +127,7 @@ impl Handler for Connection {
             Ok(listener) => {
                 *port = listener.port.into();
                 let served = listener.serve(host.into(), session.handle(), self.flow.clone());
-                let task = AbortOnDropHandle::new(tokio::spawn(served));
+                let task = AbortOnDropHandle::new(tasks::spawn(served));
                 self.listeners.insert(*port, task);
                 Ok(true)
             }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use russh::server::{ChannelOpenHandle, Handle, Msg};
 use russh::{Channel, ChannelOpenFailure};
+use tidepool_basics::tasks;
 use tidepool_host_client::{Tunnel, calls};
 use tidepool_proto::ErrorReason;
 use tidepool_proto::api::{ExecRequest, ExecState, OutputStream};
@@ -167,7 +168,7 @@ impl Listener {
             let port = u32::from(self.port);
             let opened = client.channel_open_forwarded_tcpip(host, port, "127.0.0.1", 0);
             if let Ok(channel) = opened.await {
-                tokio::spawn(join(ClientChannel::new(channel, flow.clone()), tunnel));
+                tasks::spawn(join(ClientChannel::new(channel, flow.clone()), tunnel));
             }
         }
     }

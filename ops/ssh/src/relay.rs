@@ -6,6 +6,7 @@ use std::io;
 use std::time::Duration;
 
 use russh::{ChannelMsg, Sig};
+use tidepool_basics::tasks;
 use tidepool_host_client::{ClientError, calls};
 use tidepool_proto::api::{ExecRequest, Resize};
 use tokio::sync::mpsc::{self, UnboundedReceiver};
@@ -36,7 +37,7 @@ pub(crate) async fn pass_input(
     });
     let host = login.to.host.clone();
     let call = calls::stream_stdin(&login.to.sandbox, &request.key);
-    let upload = tokio::spawn(async move { host.upload(&call, body).await });
+    let upload = tasks::spawn(async move { host.upload(&call, body).await });
     let feed = async {
         while let Some(piece) = input.recv().await {
             // As with sshd, the end of the client's input leaves a terminal open.

@@ -46,6 +46,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::http::{Method, Uri};
 use axum::middleware::{from_fn, from_fn_with_state};
+use tidepool_basics::tasks;
 
 pub use crate::durable_ports::DurablePorts;
 use crate::error::Error;
@@ -58,7 +59,7 @@ pub use crate::tls::{TlsFiles, serve_https};
 /// Begins to enforce the time-outs of sandboxes, and returns the routes of the API.
 pub fn start_gateway(config: GatewayConfig) -> Router {
     let gateway = Arc::new(Gateway::new(config));
-    tokio::spawn(sandbox::enforce_timeouts(gateway.clone()));
+    tasks::spawn(sandbox::enforce_timeouts(gateway.clone()));
     control::router(&gateway)
         .merge(envd::router())
         .merge(templates::list_signed_routes())

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use tidepool_basics::tasks;
 use tidepool_host_client::{Call, Retry, calls};
 use tidepool_proto::api::files::FileQuery;
 use tidepool_proto::api::{Annotation, JobInfo, RestoreRequest, SandboxInfo, SandboxState};
@@ -75,7 +76,7 @@ impl Sandbox {
         let has_timed_out = |r: &Record| r.phase == Phase::Running && r.end_ms <= now_ms();
         if record.as_ref().is_some_and(has_timed_out) {
             // `enforce_timeouts` would come only some time later.
-            let _ = tokio::spawn(self.clone().enforce_timeout()).await;
+            let _ = tasks::spawn(self.clone().enforce_timeout()).await;
             record = allow(Code::NotFound, self.read_record().await)?;
         }
         let record = record.ok_or_else(|| self.describe_absence(Code::NotRunning))?;
@@ -388,7 +389,7 @@ fn check_timeout(gateway: &Arc<Gateway>, annotation: &Annotation) -> Vec<Signer>
     let (team, id) = split_team(&annotation.sandbox);
     if record.find_due_change(now_ms()).is_some() {
         let gateway = team.map_or_else(|| gateway.clone(), |team| gateway.act_for(team, None));
-        tokio::spawn(
+        tasks::spawn(
             Sandbox {
                 gateway,
                 id: id.into(),

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use axum::serve::Listener;
 use axum::{Extension, Router};
+use tidepool_basics::tasks;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
@@ -69,7 +70,7 @@ pub async fn serve_https(addr: SocketAddr, routes: Router, files: TlsFiles) -> R
         handshakes: JoinSet::new(),
     };
     let routes = routes.layer(Extension(OverTls));
-    tokio::spawn(axum::serve(listener, routes).into_future());
+    tasks::spawn(axum::serve(listener, routes).into_future());
     Ok(())
 }
 

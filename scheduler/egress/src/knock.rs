@@ -6,6 +6,7 @@ use std::net::SocketAddrV4;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tidepool_basics::tasks;
 use tokio::time::sleep;
 
 use crate::proxy::{EgressProxy, WEB_PORTS};
@@ -46,7 +47,7 @@ pub async fn answer_knock(proxy: Arc<EgressProxy>, address: SocketAddrV4) -> io:
     };
     proxy.dialed.lock().push((address, Instant::now(), server));
     let weak = Arc::downgrade(&proxy);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         sleep(HANDSHAKE_TIME).await;
         if let Some(proxy) = weak.upgrade() {
             (proxy.dialed.lock()).retain(|(_, since, _)| since.elapsed() < HANDSHAKE_TIME);

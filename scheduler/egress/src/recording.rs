@@ -10,6 +10,7 @@ use futures::{StreamExt, stream};
 use http::{HeaderMap, Response, header};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
+use tidepool_basics::tasks;
 use tidepool_model_proxy::Body;
 use tidepool_proto::api::egress::WriteState;
 use tokio::sync::mpsc;
@@ -74,7 +75,7 @@ pub(crate) async fn record_response(
         return Ok(Response::from_parts(head, build_body(whole)));
     }
     let (client, mut parts) = mpsc::channel(1);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         recording.pass_rest(client).await;
         drop(under_way);
     });

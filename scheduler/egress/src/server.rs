@@ -10,6 +10,7 @@ use http::{HeaderMap, Method, Request, Response, StatusCode, response};
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use hyper::body::Frame;
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_model_proxy::Body;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::mpsc;
@@ -70,7 +71,7 @@ impl Server {
             reader: Reader::new(reader),
             _writing: unread.clone().drop_guard(),
         };
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             tokio::select! {
                 () = write_requests(writer, queue) => {}
                 () = unread.cancelled().then(|()| sleep(UPLOAD_TIME)) => {}

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, request};
 use http_body_util::BodyExt;
+use tidepool_basics::tasks;
 use tidepool_model_proxy::Body;
 use tidepool_proto::api::egress::{Resolution, WriteInfo, WriteState};
 use tokio::time::{sleep, timeout};
@@ -99,7 +100,7 @@ pub(crate) async fn pass_write(
         .await?;
     let (proxy, under_way) = (proxy.clone(), proxy.ledger.note_under_way());
     // In a task, so that the response is recorded even if the client has gone.
-    let finished = tokio::spawn(async move {
+    let finished = tasks::spawn(async move {
         let response = match admission {
             Admission::Replay(entry) => replay(&proxy, &entry, &credentials).await?,
             Admission::New(entry) if was_deferred => {
@@ -277,7 +278,7 @@ pub(crate) fn run_after_delivery(
 ) -> Response<Body> {
     let passed = CancellationToken::new();
     let on_drop = passed.clone().drop_guard();
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         passed.cancelled().await;
         let mut pause = FIRST_POLL;
         // The last part may not be in the socket yet.

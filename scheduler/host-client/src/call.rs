@@ -37,7 +37,7 @@ pub struct Call<T> {
 impl<T> Display for Call<T> {
     /// Shows the method, the path and the query.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.route.method, self.route.target)
+        self.route.fmt(f)
     }
 }
 
@@ -48,6 +48,12 @@ pub(crate) struct Route {
     target: String,
     headers: Headers,
     pub(crate) body: Bytes,
+}
+
+impl Display for Route {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.method, self.target)
+    }
 }
 
 impl Route {

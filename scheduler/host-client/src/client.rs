@@ -19,7 +19,7 @@ use tidepool_proto::api::{Event, Progress};
 use tidepool_proto::teams::Token;
 use tidepool_startup::address::Address;
 
-use crate::call::Call;
+use crate::call::{Call, Route};
 use crate::calls;
 use crate::connection::{Connection, RequestBody, box_body};
 use crate::endpoint::{Certificate, Detour, Endpoint, begin_tls};
@@ -43,6 +43,8 @@ const PEER_CONNECT_TIME: Duration = Duration::from_secs(2);
 
 /// Gets the method and the path of a request, the status of its response, and the time between.
 type Observer = Arc<dyn Fn(&str, u16, Duration) + Send + Sync>;
+/// Boxed, so that the transport is compiled here, and not for each result in each calling crate.
+type PendingResponse<'a> = BoxFuture<'a, Result<Response<Incoming>>>;
 
 /// A client of one or more daemons, each of which can answer for every sandbox. Clones share the
 /// choice among them.
@@ -140,13 +142,15 @@ impl HostClient {
         call: &Call<T>,
         mut on_progress: impl FnMut(Progress) + Send,
     ) -> Result<T> {
-        let response = self.send_whole(call).await?;
+        let response = self.send_whole(&call.route).await?;
         (call.read)(response, &mut on_progress).await
     }
 
     /// Starts a long request, for a caller that reads its events at its own pace.
     pub async fn start<T: DeserializeOwned>(&self, call: &Call<T>) -> Result<Events<Event<T>>> {
-        Ok(Events::new(stream_bytes(self.send_whole(call).await?)))
+        Ok(Events::new(stream_bytes(
+            self.send_whole(&call.route).await?,
+        )))
     }
 
     /// Sends a call with `content` in place of its bytes. A stream error aborts the request.
@@ -156,7 +160,7 @@ impl HostClient {
         content: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
     ) -> Result<T> {
         let body = box_body(StreamBody::new(content.map_ok(Frame::data)));
-        let response = self.send(call, body).await?;
+        let response = self.send(&call.route, body).await?;
         (call.read)(response, &mut |_| {}).await
     }
 
@@ -164,7 +168,11 @@ impl HostClient {
     ///
     /// # Errors
     /// That of a refused certificate if there is one, or else that of the last daemon.
-    pub async fn connect(&self) -> Result<Connection> {
+    pub fn connect(&self) -> BoxFuture<'_, Result<Connection>> {
+        Box::pin(self.try_daemons())
+    }
+
+    async fn try_daemons(&self) -> Result<Connection> {
         let first = self.current.load(Ordering::Relaxed);
         let count = self.endpoints.len();
         let limit = if self.is_peer {
@@ -195,46 +203,37 @@ impl HostClient {
         Err(failure)
     }
 
-    // Boxed, because it connects to the third host by way of its own caller.
-    fn connect_by_detour(
-        &self,
-        detour: Detour,
-        limit: Duration,
-    ) -> BoxFuture<'_, Result<Connection>> {
+    async fn connect_by_detour(&self, detour: Detour, limit: Duration) -> Result<Connection> {
         let describe = move |source| ClientError::NoHost {
             addr: format!("the end of a detour through {}", detour.through),
             source,
         };
+        let tls = self.certificate.load()?;
+        let third = Self::of_peer(detour.through, self.certificate.clone());
+        let call = calls::open_detour(&detour.to.to_string());
+        let connect = async {
+            let tunnel = third.ask(&call).await.map_err(io::Error::other)?;
+            begin_tls(tunnel, tls).await
+        };
+        let stream = tokio::time::timeout(limit, connect).await;
+        let stream = stream.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        Connection::over(stream.map_err(describe)?).await
+    }
+
+    fn send_whole<'a>(&'a self, route: &'a Route) -> PendingResponse<'a> {
+        self.send(route, box_body(Full::new(route.body.clone())))
+    }
+
+    fn send<'a>(&'a self, route: &'a Route, body: RequestBody) -> PendingResponse<'a> {
         Box::pin(async move {
-            let tls = self.certificate.load()?;
-            let third = Self::of_peer(detour.through, self.certificate.clone());
-            let call = calls::open_detour(&detour.to.to_string());
-            let connect = async {
-                let tunnel = third.ask(&call).await.map_err(io::Error::other)?;
-                begin_tls(tunnel, tls).await
-            };
-            let stream = tokio::time::timeout(limit, connect).await;
-            let stream = stream.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-            Connection::over(stream.map_err(describe)?).await
+            let since = Instant::now();
+            let request = route.build_request(body)?;
+            let response = self.connect().await?.exchange(request).await?;
+            if let Some(observe) = &self.observer {
+                let status = response.status().as_u16();
+                observe(&route.to_string(), status, since.elapsed());
+            }
+            check_status(response).await
         })
-    }
-
-    async fn send_whole<T>(&self, call: &Call<T>) -> Result<Response<Incoming>> {
-        let body = box_body(Full::new(call.route.body.clone()));
-        self.send(call, body).await
-    }
-
-    async fn send<T>(&self, call: &Call<T>, body: RequestBody) -> Result<Response<Incoming>> {
-        let since = Instant::now();
-        let request = call.route.build_request(body)?;
-        let response = self.connect().await?.exchange(request).await?;
-        if let Some(observe) = &self.observer {
-            observe(
-                &call.to_string(),
-                response.status().as_u16(),
-                since.elapsed(),
-            );
-        }
-        check_status(response).await
     }
 }

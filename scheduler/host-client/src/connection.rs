@@ -5,6 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::{Body, Incoming};
@@ -28,6 +29,11 @@ pub(crate) type RequestBody = UnsyncBoxBody<Bytes, BoxError>;
 /// A TCP stream to a port of a sandbox.
 pub type Tunnel = TokioIo<Upgraded>;
 
+/// Hyper's client is large. Behind this trait it is compiled once, for all kinds of stream.
+trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for S {}
+
 /// A connection to an HTTP server, on which nothing is sent yet.
 pub struct Connection {
     sender: SendRequest<RequestBody>,
@@ -41,7 +47,7 @@ impl Connection {
     pub async fn over(
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     ) -> Result<Self> {
-        Self::begin(stream, Builder::new()).await
+        Self::begin(Box::new(stream), Builder::new()).await
     }
 
     /// Begins to speak HTTP to a server in a sandbox. Some servers know the names of headers only
@@ -49,20 +55,19 @@ impl Connection {
     pub async fn over_port(tunnel: Tunnel) -> Result<Self> {
         let mut builder = Builder::new();
         builder.title_case_headers(true);
-        Self::begin(tunnel, builder).await
+        Self::begin(Box::new(tunnel), builder).await
     }
 
-    async fn begin(
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        builder: Builder,
-    ) -> Result<Self> {
-        let shaken = builder.handshake(TokioIo::new(stream)).await;
-        let (sender, connection) = shaken.map_err(|e| describe_break(&e))?;
-        Ok(Self {
-            sender,
-            // This task ends with the response.
-            driver: tokio::spawn(connection.with_upgrades()),
-            headers: HeaderMap::new(),
+    fn begin(stream: Box<dyn ByteStream>, builder: Builder) -> BoxFuture<'static, Result<Self>> {
+        Box::pin(async move {
+            let shaken = builder.handshake(TokioIo::new(stream)).await;
+            let (sender, connection) = shaken.map_err(|e| describe_break(&e))?;
+            Ok(Self {
+                sender,
+                // This task ends with the response.
+                driver: tokio::spawn(connection.with_upgrades()),
+                headers: HeaderMap::new(),
+            })
         })
     }
 

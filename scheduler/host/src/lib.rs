@@ -5,6 +5,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
+//! | [`run`] | the daemon's threads, listeners and signals |
 //! | [`api`] | HTTP requests and answers |
 //! | [`daemon`] | start, status, conditions and shutdown |
 //! | [`container`] | the back end of containers: runc, CRIU, the inspector, process memory |
@@ -69,6 +70,7 @@ mod metrics;
 mod models;
 mod operations;
 pub mod progress;
+pub mod run;
 pub mod sandbox;
 pub mod state;
 pub mod store;

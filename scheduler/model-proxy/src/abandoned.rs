@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tokio::sync::oneshot;
 
 use crate::generation::Generation;
@@ -32,7 +33,7 @@ impl AbandonedResponses {
             waiting.pop_front();
         }
         waiting.push_back((meaning, ask));
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let answer = async {
                 let handover = tokio::select! {
                     biased;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use http::{HeaderValue, Response, StatusCode, Uri, header, request};
+use tidepool_basics::tasks;
 
 use crate::Body;
 use crate::error::{ProxyError, SettingError};
@@ -47,7 +48,7 @@ impl KeySource {
             Self::Variable(key) => return Ok(key),
             Self::File(path) => path,
         };
-        let read = tokio::task::spawn_blocking(move || read_key_file(&path)).await;
+        let read = tasks::spawn_blocking(move || read_key_file(&path)).await;
         read.map_err(ProxyError::broken)?.map_err(|e| {
             tracing::error!(error = %e, "cannot read the key of a model service");
             let reason = "the host cannot read its key for this service; its log has the cause";

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderValue, Method, Request, Response, StatusCode, header, request};
 use http_body_util::{BodyExt, Full};
+use tidepool_basics::tasks;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -198,7 +199,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
             request.send(upstream, body).await
         };
         if let Some(feed) = feed {
-            tokio::spawn(feed.copy(asked));
+            tasks::spawn(feed.copy(asked));
         } else {
             drop(asked);
         }
@@ -230,7 +231,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
             let peer = connection.as_ref().map(|connection| connection.peer);
             let relay = Relay::new(self.turns.clone(), target, key, peer);
             let (service, stop) = (hyper::upgrade::on(&mut response), self.stop.token().clone());
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 let _connection = connection;
                 stop.run_until_cancelled(relay.run(client, service, permit))
                     .await;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode};
 use serde_json::Value;
+use tidepool_basics::tasks;
 use tokio::sync::Semaphore;
 
 use crate::abandoned::AbandonedResponses;
@@ -53,7 +54,7 @@ impl<K: TurnKeeper> Turns<K> {
         };
         let (delivery, response) = Delivery::new(generation, gate);
         let abandoned = Arc::downgrade(&self.abandoned);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             if let Some((generation, gate)) = delivery.run().await
                 && let Some(abandoned) = abandoned.upgrade()
             {
@@ -88,7 +89,7 @@ pub(crate) async fn parse_request<T: Send + 'static>(
         let request = serde_json::from_slice::<Value>(&json).ok();
         Ok(request.as_ref().filter(|r| r.is_object()).map(read))
     };
-    let parsed = tokio::task::spawn_blocking(parse).await;
+    let parsed = tasks::spawn_blocking(parse).await;
     parsed.map_err(ProxyError::broken)?
 }
 

@@ -17,6 +17,7 @@ use hyper::upgrade::OnUpgrade;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
+use tidepool_basics::tasks;
 use tokio::sync::{mpsc, oneshot};
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::Role;
@@ -323,7 +324,7 @@ fn write_event(feed: &Feed, json: &str) {
 fn queue_output(lane: &mut Lane, output: Output, outbox: &mpsc::Sender<Message>) {
     let (done, sent) = oneshot::channel::<()>();
     let (earlier, outbox) = (lane.sent.replace(sent), outbox.clone());
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let _done = done;
         let send = async {
             if let Some(earlier) = earlier {

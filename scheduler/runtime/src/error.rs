@@ -128,7 +128,7 @@ impl<T, E: Into<io::Error>> Context<T> for std::result::Result<T, E> {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    match tokio::task::spawn_blocking(work).await {
+    match tidepool_basics::tasks::spawn_blocking(work).await {
         Ok(result) => result,
         Err(e) => Err(SandboxError::Io {
             what: "a background task failed".into(),

@@ -11,6 +11,7 @@ use futures::TryStreamExt;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt};
+use tidepool_basics::tasks;
 use tidepool_proto::ErrorKind;
 
 use crate::error::{BackupError, Result};
@@ -103,7 +104,7 @@ impl Bucket {
         let Location::Directory(path) = Location::clone(&self.location) else {
             return Ok(());
         };
-        if tokio::task::spawn_blocking(move || read_device(&path)).await? == self.device {
+        if tasks::spawn_blocking(move || read_device(&path)).await? == self.device {
             return Ok(());
         }
         let text = format!("{} has vanished; mount its disk again", self.location);

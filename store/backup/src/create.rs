@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use bytes::Bytes;
+use tidepool_basics::tasks;
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::api::backup::{BackupInfo, BackupProblem};
 use tidepool_proto::history::{HistoryRow, encode_rows, list_roots};
@@ -317,7 +318,7 @@ impl Copier<'_> {
                 let sealed = chunks.map(|(name, body)| Ok((name, seal(&key, &name, body)?)));
                 sealed.collect::<Result<Vec<_>>>()
             };
-            for (name, body) in tokio::task::spawn_blocking(seal_all).await?? {
+            for (name, body) in tasks::spawn_blocking(seal_all).await?? {
                 walk.follow_links(&body)?;
                 if self.packs.find_place(&name).is_none() {
                     self.packs.add_body(name, &body).await?;

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_proto::ErrorKind;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -44,7 +45,7 @@ impl Lock {
         let lock = Self {
             renewed,
             stop,
-            keeper: tokio::spawn(keeper),
+            keeper: tasks::spawn(keeper),
         };
         let locks = bucket.list(FOLDER).await;
         match locks.and_then(|locks| check_alone(&locks, owner)) {

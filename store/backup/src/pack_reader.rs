@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::de::DeserializeOwned;
+use tidepool_basics::tasks;
 use tidepool_proto::api::backup::{BackupContents, SandboxInBackup};
 use tidepool_proto::{ChunkName, ErrorKind};
 
@@ -131,7 +132,7 @@ async fn read_run(repository: Repository, run: Run) -> Result<Vec<(ChunkName, By
         };
         run.into_iter().map(check).collect::<Result<Vec<_>>>()
     };
-    tokio::task::spawn_blocking(check_all).await?
+    tasks::spawn_blocking(check_all).await?
 }
 
 /// Lists the sandboxes and images of the backup with this number, or of the newest one.

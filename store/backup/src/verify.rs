@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 
 use futures::{StreamExt, stream};
+use tidepool_basics::tasks;
 use tidepool_proto::api::backup::{BackupProblem, VerifiedBackup};
 use tidepool_proto::history::{decode_rows, list_roots};
 use tidepool_proto::{ChunkName, ErrorKind};
@@ -93,7 +94,7 @@ async fn check_pack(repository: &Repository, id: PackId) -> Result<CheckedPack> 
             damaged,
         }
     };
-    Ok(tokio::task::spawn_blocking(check).await?)
+    Ok(tasks::spawn_blocking(check).await?)
 }
 
 /// Follows the records and links of a backup as a restore would.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use prost::Message as _;
+use tidepool_basics::tasks;
 use tidepool_proto::cluster::NodeInfo;
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{DomainId, ErrorKind, GcRound, GroupId, NodeId};
@@ -147,7 +148,7 @@ impl NodeContext {
         f: impl FnOnce(&Self) -> Result<T, RequestError> + Send + 'static,
     ) -> Result<T, RequestError> {
         let context = self.clone();
-        tokio::task::spawn_blocking(move || f(&context))
+        tasks::spawn_blocking(move || f(&context))
             .await
             .unwrap_or_else(|e| {
                 let text = format!("a read of the store failed: {e}");

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Parser, Subcommand, ValueEnum};
+use tidepool_basics::tasks;
 use tidepool_proto::DomainId;
 use tidepool_startup::address::{Address, parse_listen_address};
 use tidepool_startup::lifetime::parse_lifetime;
@@ -378,7 +379,7 @@ async fn run(metrics_listen: Option<SocketAddr>, cfg: NodeConfig) -> anyhow::Res
     }
     let node = Node::start(cfg).await?;
     if let Some(listener) = listener {
-        tokio::spawn(axum::serve(listener, node.monitor().router()).into_future());
+        tasks::spawn(axum::serve(listener, node.monitor().router()).into_future());
     }
     // Scripts that use port 0 read the address from here.
     println!("listening on {}", node.local_addr());

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{Endpoint, TokioRuntime};
+use tidepool_basics::tasks;
 use tidepool_proto::cluster::NodeInfo;
 use tidepool_proto::{GroupId, NodeId};
 use tidepool_store_client::{Client, ClientConfig, ClientIdentity, transport};
@@ -306,7 +307,7 @@ impl Node {
         let _ = tokio::time::timeout(Duration::from_secs(2), endpoint.wait_idle()).await;
         // The body writer's thread ends when its last sender is dropped.
         drop(context);
-        let _ = tokio::task::spawn_blocking(move || {
+        let _ = tasks::spawn_blocking(move || {
             for thread in threads {
                 let _ = thread.join();
             }
@@ -318,7 +319,7 @@ impl Node {
 async fn run_blocking<T: Send + 'static>(
     f: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
-    tokio::task::spawn_blocking(f)
+    tasks::spawn_blocking(f)
         .await
         .map_err(|e| StoreError::Stopped(e.to_string()))?
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tidepool_proto::{ChunkName, DomainId, Epoch, SessionId, TurnNo};
 use tidepool_store_client::Client;
 use tidepool_store_node::{Node, NodeConfig, Role};

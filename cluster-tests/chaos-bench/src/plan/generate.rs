@@ -186,8 +186,7 @@ const RECOVERIES: &[Operation] = &[
 /// Draws later additions apart, so that a seed keeps the steps that found the faults of a release.
 pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: Version) -> Script {
     let mut script = draw_basic_script(seed, length, fault_weight);
-    let is_mixed = version >= Version::V0_5 && script.setup.hosts > 1 && seed % 4 == 2;
-    let version = if is_mixed { Version::V0_4 } else { version };
+    script.setup.is_mixed = version >= Version::V0_5 && script.setup.hosts > 1 && seed % 4 == 2;
     if version >= Version::V0_4 {
         add_options_of_0_4(&mut script.setup, seed);
         add_steps_of_0_4(&mut script.steps, seed);
@@ -201,12 +200,6 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
         add_lifetimes(&mut script, seed);
     }
     script.setup.verifies = version >= Version::V0_5 && seed % 5 == 1;
-    if is_mixed {
-        script.setup.is_mixed = true;
-        // Release 0.4.0 is known to fail under this fault.
-        (script.steps)
-            .retain(|step| step.operation != Operation::Fault(Fault::WriteBackToFullDisk));
-    }
     if version >= Version::V0_5 {
         add_placement(&mut script, seed);
         add_resizes_and_logs(&mut script.steps, seed);

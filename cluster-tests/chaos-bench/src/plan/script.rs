@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) const SANDBOXES: usize = 3;
 
 /// The commit of the older hosts in a mixed cluster.
-pub(crate) const MIXED_RELEASE: &str = "48473922";
+pub(crate) const MIXED_RELEASE: &str = "38eb4a7d";
 /// The option with which three guests overfill a host.
 pub(crate) const SMALL_MEMORY: &str = "--total-memory=160MiB";
 /// The option with which each new sandbox of a place keeps its files in a volume of its own.
@@ -61,7 +61,7 @@ pub(crate) struct Setup {
     /// Restores, rollbacks and forks check all contents before they start.
     #[serde(default)]
     pub(crate) verifies: bool,
-    /// Each second host runs release 0.4.0, and the script keeps to the features of that.
+    /// Each second host runs [`MIXED_RELEASE`].
     #[serde(default)]
     pub(crate) is_mixed: bool,
     pub(crate) host_options: Vec<String>,

@@ -111,8 +111,8 @@ fn applies(world: &World, step: Step) -> bool {
         | Operation::Merge => runs,
         Operation::Transact | Operation::RevokeRules => runs && sandbox.has_option("--writes"),
         Operation::Replay => runs && sandbox.last_command.is_some(),
-        Operation::ReadLog => !world.setup.is_mixed && sandbox.last_command.is_some(),
-        Operation::Resize => !world.setup.is_mixed && !sandbox.has_option("--isolation=vm"),
+        Operation::ReadLog => sandbox.last_command.is_some(),
+        Operation::Resize => !sandbox.has_option("--isolation=vm"),
         Operation::ShareVolume | Operation::HandOverVolume => sandbox.volume.is_some(),
         Operation::KeepReady | Operation::ReturnInSeries => {
             runs && sandbox.has_option(NO_MOUNT) && !sandbox.has_option("--isolation=vm")

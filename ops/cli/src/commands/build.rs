@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures::{StreamExt, TryStreamExt};
+use tidepool_basics::tasks;
 use tidepool_host_client::calls;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::{BuildEvent, BuildImage, ImageInfo, PruneBuilds};
@@ -187,7 +188,7 @@ async fn upload_context(
     let failed = |e: io::Error| Failure::failed(format!("cannot make a pipe: {e}"));
     let (reader, writer) = io::pipe().map_err(failed)?;
     let reader = pipe::Receiver::from_owned_fd(reader.into()).map_err(failed)?;
-    let packing = tokio::task::spawn_blocking(move || {
+    let packing = tasks::spawn_blocking(move || {
         let writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
         for path in tidepool_dockerfile::pack_context(&dir, &ignore, writer)? {
             let cause = ".dockerignore makes an exception for it, and then excludes its directory";

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use clap::Args;
 use futures::{StreamExt, TryStreamExt};
+use tidepool_basics::tasks;
 use tidepool_host_client::calls;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::files::{FileInfo, FileKind, FileQuery};
@@ -175,8 +176,7 @@ async fn upload(from: &str, mut to: RemotePath, client: &Client) -> Result<FileI
     }
     let (reader, writer) = open_pipe().map_err(failed)?;
     let (source, is_archive) = (PathBuf::from(from), to.query.archive);
-    let packing =
-        tokio::task::spawn_blocking(move || read_local(&source, is_archive, writer.into()));
+    let packing = tasks::spawn_blocking(move || read_local(&source, is_archive, writer.into()));
     let reader = pipe::Receiver::from_owned_fd(reader).map_err(failed)?;
     // A read error aborts the request, so that half a file does not pass for a whole one.
     let end = futures::stream::once(async { packing.await? }).map_ok(|()| Default::default());
@@ -214,7 +214,7 @@ async fn download(mut from: RemotePath, to: &str, client: &Client) -> Result<Fil
     let (reader, writer) = open_pipe().map_err(failed)?;
     let source = info.clone();
     let unpacking =
-        tokio::task::spawn_blocking(move || write_local(&target, &source, File::from(reader)));
+        tasks::spawn_blocking(move || write_local(&target, &source, File::from(reader)));
     let mut writer = pipe::Sender::from_owned_fd(writer).map_err(failed)?;
     let broken = |e| Failure::unavailable(format!("the copy broke off, {to} is incomplete: {e}"));
     while let Some(piece) = content.try_next().await.map_err(broken)? {

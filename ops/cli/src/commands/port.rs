@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use clap::Args;
 use serde_json::json;
+use tidepool_basics::tasks;
 use tidepool_host_client::calls;
 use tidepool_proto::SandboxId;
 use tidepool_startup::address::parse_listen_address;
@@ -96,7 +97,7 @@ impl Forward {
             let (mut local, _) = accepted.map_err(|e| describe_failure(self.addr, &e))?;
             let call = calls::open_port_of(&sandbox.to_string(), service.as_deref(), self.port);
             let client = client.clone();
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 let _ = local.set_nodelay(true);
                 match client.ask(&call).await {
                     Ok(mut remote) => {

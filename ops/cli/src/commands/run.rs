@@ -6,6 +6,7 @@
 use std::mem::take;
 
 use clap::Args;
+use tidepool_basics::tasks;
 use tidepool_host_client::calls;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::{CreateSandbox, SandboxInfo, is_registry_name};
@@ -89,7 +90,7 @@ pub(crate) async fn run(mut args: RunArgs, client: &Client, ui: Ui) -> Result<u8
     for forward in forwards {
         ui.note(&forward.describe(&name));
         let serving = forward.serve(info.id, plan.options.service.clone(), client.clone(), ui);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let Err(failure) = serving.await;
             ui.warn(&failure.message);
         });

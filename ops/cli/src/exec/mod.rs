@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Serialize;
+use tidepool_basics::tasks;
 use tidepool_host_client::{ClientError, Events, Retry, calls, generate_key};
 use tidepool_proto::ErrorReason;
 use tidepool_proto::api::{ApiError, ExecEvent, ExecRequest, TurnInfo};
@@ -525,7 +526,7 @@ impl Exec {
     fn forward_sizes(&self, mut sizes: watch::Receiver<Option<tidepool_proto::api::Resize>>) {
         let (client, ui) = (self.client.clone(), self.ui);
         let (sandbox, key) = (self.sandbox.clone(), self.request.key.clone());
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             while sizes.changed().await.is_ok() {
                 let Some(size) = *sizes.borrow_and_update() else {
                     continue;
@@ -541,7 +542,7 @@ impl Exec {
     fn signal_in_background(&self, signal: u8) {
         let (client, ui) = (self.client.clone(), self.ui);
         let call = calls::signal_exec(&self.sandbox, &self.request.key, signal);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             if let Err(e) = client.ask(&call).await {
                 ui.note(&format!(
                     "cannot send signal {signal} to the command: {}",

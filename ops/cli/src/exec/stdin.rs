@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
+use tidepool_basics::tasks;
 use tidepool_host_client::{Call, HostClient};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
@@ -59,7 +60,7 @@ impl Input {
         let stream = futures::stream::unfold(queue, |mut queue| async move {
             queue.recv().await.map(|piece| (Ok(piece), queue))
         });
-        let upload = tokio::spawn(async move {
+        let upload = tasks::spawn(async move {
             if let Err(e) = host.upload(&call, stream).await {
                 // Usually the command ended before its input. The events report a lost daemon.
                 ui.detail(&format!("stopped sending stdin: {e}"));

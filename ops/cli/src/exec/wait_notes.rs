@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use tidepool_basics::clock::now_ms;
+use tidepool_basics::tasks;
 use tidepool_host_client::calls;
 use tidepool_proto::api::{ExecInfo, ExecState};
 use tokio::task::AbortHandle;
@@ -26,7 +27,7 @@ impl WaitNotes {
     /// Begins to watch a request with this key that has not started yet.
     pub(super) fn start(client: &Client, ui: Ui, sandbox: &str, key: &str) -> Self {
         let (client, sandbox, key) = (client.clone(), sandbox.to_owned(), key.to_owned());
-        let task = tokio::spawn(async move {
+        let task = tasks::spawn(async move {
             let (mut noted, mut is_absence_noted) = (None, false);
             tokio::time::sleep(FIRST_NOTE).await;
             loop {

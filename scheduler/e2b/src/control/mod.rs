@@ -16,6 +16,7 @@ use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::{delete, get, post, put};
+use tidepool_basics::tasks;
 
 use crate::admission::admit_api_key;
 use crate::error::{Code, Result};
@@ -82,7 +83,7 @@ async fn admit_request(
     }
     request.extensions_mut().insert(gateway);
     // A task of its own finishes the change even if the client disconnects.
-    tokio::spawn(next.run(request))
+    tasks::spawn(next.run(request))
         .await
         .map_err(|e| Code::Failed.because(e))
 }

@@ -19,6 +19,7 @@ use futures::{StreamExt, TryStreamExt};
 use prost::Name;
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor};
 use serde_json::json;
+use tidepool_basics::tasks;
 use tokio::sync::mpsc;
 use tokio_util::codec::LengthDelimitedCodec;
 use tokio_util::io::StreamReader;
@@ -56,7 +57,7 @@ where
                     .map_err(Error::invalid)?;
                 let request = codec.decode(&body)?;
                 // A task of its own finishes the call even if the client disconnects.
-                let call = tokio::spawn(caller.serve(move |caller| call(caller, request)));
+                let call = tasks::spawn(caller.serve(move |caller| call(caller, request)));
                 call.await.map_err(|e| Code::Failed.because(e))?
             };
             let kind = [(CONTENT_TYPE, format!("application/{}", codec.name()))];
@@ -132,7 +133,7 @@ impl Responses {
             codec,
             frames: frames.clone(),
         });
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let end = match call.await {
                 Ok(()) => json!({}),
                 Err(e) => json!({"error": e.to_connect_json()}),

@@ -13,6 +13,7 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use multer::Multipart;
 use serde_json::{Value, json};
+use tidepool_basics::tasks;
 use tidepool_host_client::{Call, calls};
 use tidepool_proto::Epoch;
 use tidepool_proto::api::files::{FileInfo, FileQuery};
@@ -82,7 +83,7 @@ pub(super) async fn upload_files(
         upload.write_all(source)
     });
     // A task of its own commits the files even if the client disconnects.
-    let written = tokio::spawn(served).await;
+    let written = tasks::spawn(served).await;
     let written = written.map_err(|e| Code::Failed.because(e))??;
     Ok(Json(written.into_iter().map(describe_written).collect()))
 }

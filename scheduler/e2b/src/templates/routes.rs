@@ -9,6 +9,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tidepool_basics::tasks;
 
 use super::build::{Definition, TemplateBuild};
 use super::record::{
@@ -135,7 +136,7 @@ async fn start_build(
     let record = updated.await?;
     let build = record.find_build(&build_id);
     let build = build.ok_or_else(|| describe_absent_build(&build_id))?;
-    tokio::spawn(TemplateBuild::new(template, build).run(definition));
+    tasks::spawn(TemplateBuild::new(template, build).run(definition));
     Ok(StatusCode::ACCEPTED)
 }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_scheduler_core::turn::{BoundaryId, Occasion};
 
 use crate::agent::instance::AgentInstance;
@@ -34,7 +35,7 @@ impl RequestCheckpoints {
         let boundary = order.add_boundary_for(Occasion::Request);
         let pending = order.try_join(boundary.id);
         *newest = Some((boundary.id, turn.priority.clone()));
-        tokio::spawn(self.clone().take_checkpoint(turn.clone(), boundary));
+        tasks::spawn(self.clone().take_checkpoint(turn.clone(), boundary));
         pending.expect("the boundary's capture had not begun")
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_model_proxy::{Answer, AnswerGate, ProxyError};
 use tidepool_proto::ErrorKind;
 use tidepool_scheduler_core::engine::ModelLatencies;
@@ -69,7 +70,7 @@ impl JournalEntry {
     ) {
         let (turn, failure) = (self.turn.clone(), self.failure.clone());
         let journaled = turn.journal_answer(answer, complete_at, self.replayed.take(), gone);
-        self.journaling = Some(tokio::spawn(async move {
+        self.journaling = Some(tasks::spawn(async move {
             let claim = journaled.await.map_err(|e| *failure.lock() = Some(e));
             on_end();
             claim.ok()

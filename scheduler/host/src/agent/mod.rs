@@ -15,6 +15,7 @@ mod turn;
 
 use std::sync::Arc;
 
+use tidepool_basics::tasks;
 use tidepool_model_proxy::{ModelProxy, ProxyLimits, ProxySettings};
 use tidepool_scheduler_core::agents::{AgentProfile, PROXY_PORT};
 use tokio_util::task::AbortOnDropHandle;
@@ -61,7 +62,7 @@ impl RunningProxy {
         };
         let proxy = ModelProxy::new(settings, keeper);
         let serving = match instance.listen(PROXY_PORT).await {
-            Ok(listener) => Some(tokio::spawn(proxy.clone().serve(listener))),
+            Ok(listener) => Some(tasks::spawn(proxy.clone().serve(listener))),
             // A process took the port while no daemon ran. That is no reason to end its sandbox.
             Err(e) => {
                 let sandbox = &sandbox.record.name;

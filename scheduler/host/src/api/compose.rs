@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::Json;
+use tidepool_basics::tasks;
 use tidepool_proto::api::compose::{ComposeReading, ReadCompose};
 use tokio::sync::Semaphore;
 use utoipa_axum::router::OpenApiRouter;
@@ -29,7 +30,7 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
 )]
 async fn read_compose(Json(request): Json<ReadCompose>) -> Result<Json<ComposeReading>> {
     let slot = READING_SLOTS.acquire().await;
-    let reading = tokio::task::spawn_blocking(move || {
+    let reading = tasks::spawn_blocking(move || {
         let _held = slot;
         compose::read_project(request)
     });

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::response::Response;
+use tidepool_basics::tasks;
 use tidepool_proto::api::Event;
 use tidepool_proto::api::egress::*;
 use tidepool_proto::api::egress_change::EgressChange;
@@ -154,7 +155,7 @@ async fn apply_change(
             .await;
         Ok(Json(policy))
     };
-    tokio::spawn(change).await?
+    tasks::spawn(change).await?
 }
 
 /// Lists the ledger of a sandbox, oldest first.

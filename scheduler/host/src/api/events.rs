@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use axum::Json;
 use axum::extract::{Query, State};
 use axum::response::Response;
+use tidepool_basics::tasks;
 use tidepool_proto::api::events::{EventLine, EventPage, EventRange, FollowEvents};
 use tidepool_proto::events::{MAX_PAGE, MAX_TERM, name_subject};
 use tidepool_proto::ids::valid_label;
@@ -125,7 +126,7 @@ async fn follow_events(
     let end = log.read_page(&probe).await?.next_after;
     let after = follow.after.unwrap_or(end);
     let (lines, received) = mpsc::channel(DEFAULT_LIMIT as usize);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         tokio::select! {
             _ = send_events(&log, request, after, &lines) => {}
             () = lines.closed() => {}

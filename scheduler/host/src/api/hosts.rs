@@ -7,6 +7,7 @@ use axum::Json;
 use axum::extract::{Path, Request, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use tidepool_basics::tasks;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::*;
 use utoipa_axum::router::OpenApiRouter;
@@ -238,5 +239,5 @@ async fn move_sandbox(
         daemon.host.events.record(event).await;
         Ok(Json(info))
     };
-    tokio::spawn(moved).await?
+    tasks::spawn(moved).await?
 }

@@ -8,6 +8,7 @@ use axum::body::Body;
 use axum::extract::{Path, Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use tidepool_basics::tasks;
 use tidepool_proto::api::files::{ChangeFiles, FileEvent, FileInfo, FileQuery};
 use tidepool_proto::api::groups::ServiceQuery;
 use tidepool_proto::api::{
@@ -60,7 +61,7 @@ fn find_files(host: Arc<Host>, name: &str, query: &FileQuery) -> Result<Files> {
 async fn answer_files<T: IntoResponse + Send + 'static>(
     work: impl Future<Output = FileResult<T>> + Send + 'static,
 ) -> Result<Response> {
-    let answer = tokio::spawn(work).await?.map_err(|e| {
+    let answer = tasks::spawn(work).await?.map_err(|e| {
         let status = StatusCode::from_u16(e.kind.http_status()).expect("a valid status");
         (status, Json(e))
     });
@@ -306,5 +307,5 @@ async fn stop_sandbox(
         host.events.record(actor.changed("stopped", &sandbox)).await;
         Ok(Done)
     };
-    tokio::spawn(stop).await?
+    tasks::spawn(stop).await?
 }

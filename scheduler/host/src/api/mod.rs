@@ -1,4 +1,4 @@
-//! The HTTP API. `main.rs` serves it on a unix socket, and in a cluster also over TLS.
+//! The HTTP API. `run.rs` serves it on a unix socket, and in a cluster also over TLS.
 //! [`tidepool_proto::api`] has its types. A handler's attribute gives both its route and its part
 //! of the OpenAPI document, and its comment is read by users.
 //!
@@ -54,6 +54,7 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::serve::ListenerExt;
 use axum::{Extension, Router};
+use tidepool_basics::tasks;
 use tidepool_console::{refuse_other_origins, serve_files};
 use tidepool_proto::api::ApiError;
 use tidepool_proto::api::files::FileError;
@@ -207,7 +208,7 @@ pub async fn serve_tcp(addr: Option<SocketAddr>, routes: Router) -> Result<()> {
     let listener = TcpListener::bind(addr).await;
     let listener = listener.context(format!("listening on {addr}"))?;
     let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));
-    tokio::spawn(axum::serve(listener, routes).into_future());
+    tasks::spawn(axum::serve(listener, routes).into_future());
     Ok(())
 }
 

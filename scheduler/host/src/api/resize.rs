@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
+use tidepool_basics::tasks;
 use tidepool_proto::api::{ResizeSandbox, SandboxInfo};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -42,5 +43,5 @@ async fn resize_sandbox(
         host.events.record(event).await;
         Ok(Json(info))
     };
-    tokio::spawn(resize).await?
+    tasks::spawn(resize).await?
 }

@@ -10,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
+use tidepool_basics::tasks;
 use tidepool_proto::ErrorReason;
 use tidepool_proto::api::{EmptyResult, Event};
 use tokio::net::TcpStream;
@@ -100,9 +101,9 @@ where
     let work = work(Reporter::new(move |progress| {
         let _ = events.try_send(Event::Progress(progress));
     }));
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         // The inner task turns a panic into an error for the client.
-        let last = match tokio::spawn(work).await.unwrap_or_else(|e| Err(e.into())) {
+        let last = match tasks::spawn(work).await.unwrap_or_else(|e| Err(e.into())) {
             Ok(result) => Event::Done { result },
             Err(e) => Event::Error { error: e.to_api() },
         };
@@ -119,7 +120,7 @@ fn encode_line(event: &impl Serialize) -> Bytes {
 
 /// Accepts a request with `Upgrade: tcp`, and joins its connection to `server`.
 pub(super) fn upgrade_to_tunnel(mut request: Request, mut server: TcpStream) -> Response {
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         // The request lives as long as the tunnel, and so keeps its sandbox awake.
         if let Ok(client) = hyper::upgrade::on(&mut request).await {
             let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut server).await;

@@ -10,6 +10,7 @@ use axum::response::Response;
 use axum::{Extension, Json};
 use futures::StreamExt;
 use serde::Serialize;
+use tidepool_basics::tasks;
 use tidepool_host_client::{ACTOR, calls};
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::*;
@@ -273,7 +274,7 @@ async fn remove_sandbox(
         host.events.record(actor.changed(verb, &sandbox)).await;
         Ok(Done)
     };
-    tokio::spawn(removal).await?
+    tasks::spawn(removal).await?
 }
 
 /// Freezes the processes of a sandbox, and takes a checkpoint.
@@ -288,7 +289,7 @@ async fn pause_sandbox(
     actor: Actor,
     Path(name): Path<String>,
 ) -> Result<Json<SandboxInfo>> {
-    tokio::spawn(set_paused(host, actor, name, true))
+    tasks::spawn(set_paused(host, actor, name, true))
         .await?
         .map(Json)
 }
@@ -303,7 +304,7 @@ async fn resume_sandbox(
     actor: Actor,
     Path(name): Path<String>,
 ) -> Result<Json<SandboxInfo>> {
-    tokio::spawn(set_paused(host, actor, name, false))
+    tasks::spawn(set_paused(host, actor, name, false))
         .await?
         .map(Json)
 }
@@ -341,9 +342,9 @@ async fn run_exec(
     let (tx, rx) = mpsc::channel::<ExecEvent>(QUEUED_EVENTS);
     if host.membership.is_none() || headers.contains_key(FORWARDED) {
         let sandbox = host.locator().find_here(&name).await?;
-        tokio::spawn(exec::run_exec(host, sandbox, request, tx));
+        tasks::spawn(exec::run_exec(host, sandbox, request, tx));
     } else {
-        tokio::spawn(ExecRelay::new(host, name, request, tx).run());
+        tasks::spawn(ExecRelay::new(host, name, request, tx).run());
     }
     Ok(stream_events(rx))
 }

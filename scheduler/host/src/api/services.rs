@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
+use tidepool_basics::tasks;
 use tidepool_proto::api::groups::ServiceStatus;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -55,7 +56,7 @@ async fn stop_service(
             .stop()
             .await
     };
-    tokio::spawn(stop).await?.map(Json)
+    tasks::spawn(stop).await?.map(Json)
 }
 
 /// Starts the program of one service again, as one turn.
@@ -76,5 +77,5 @@ async fn start_service(
             .start()
             .await
     };
-    tokio::spawn(start).await?.map(Json)
+    tasks::spawn(start).await?.map(Json)
 }

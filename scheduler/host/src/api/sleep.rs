@@ -10,6 +10,7 @@ use axum::http::HeaderName;
 use axum::middleware::Next;
 use axum::response::Response;
 use http_body_util::BodyExt;
+use tidepool_basics::tasks;
 use tidepool_proto::api::SandboxInfo;
 use tidepool_proto::{ErrorKind, ErrorReason};
 use utoipa_axum::router::OpenApiRouter;
@@ -52,7 +53,7 @@ async fn put_to_sleep(
         }
         Ok(Json(sandbox.info()))
     };
-    tokio::spawn(sleep).await?
+    tasks::spawn(sleep).await?
 }
 
 /// Wakes the sandbox of a request that this host is to answer, and keeps it awake until the end of

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::response::Response;
+use tidepool_basics::tasks;
 use tidepool_host_client::MAX_DOCUMENT;
 use tidepool_proto::NodeId;
 use tidepool_proto::api::overview::RulePreview;
@@ -298,5 +299,5 @@ async fn apply_plan(
         daemon.host.events.record(event).await;
         Ok(Json(applied))
     };
-    tokio::spawn(apply).await?
+    tasks::spawn(apply).await?
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::extract::{Path, State};
 use axum::{Extension, Json};
 use serde::Deserialize;
+use tidepool_basics::tasks;
 use tidepool_proto::api::PruneBuilds;
 use tidepool_proto::api::teams::*;
 use utoipa_axum::router::OpenApiRouter;
@@ -121,7 +122,7 @@ async fn set_team(
         daemon.host.events.record(event.of_team(Some(&name))).await;
         Ok(Json(info))
     };
-    tokio::spawn(change).await?
+    tasks::spawn(change).await?
 }
 
 /// Removes a team that has no sandboxes, images or secrets. Only for operators.
@@ -148,7 +149,7 @@ async fn remove_team(
         prune_builds(&daemon.host, Some(&name), &all).await?;
         Ok(Json(info))
     };
-    tokio::spawn(removal).await?
+    tasks::spawn(removal).await?
 }
 
 /// Lists the tokens of all teams, oldest first. Only for operators.
@@ -196,7 +197,7 @@ async fn revoke_token(
         let info = teams::revoke_token(&daemon.host, &id).await?;
         Ok(record_event(&daemon, &actor, "revoked", info).await)
     };
-    tokio::spawn(revocation).await?
+    tasks::spawn(revocation).await?
 }
 
 async fn record_event(

@@ -10,6 +10,7 @@ use axum::extract::{Path, Query, Request, State};
 use axum::http::header;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
+use tidepool_basics::tasks;
 use tidepool_proto::api::volumes::{
     ChangeVolume, CreateVolume, RemoveVolumeQuery, VolumeEntry, VolumeInfo, VolumePath,
     VolumeTarget,
@@ -136,7 +137,7 @@ async fn remove_volume(
         record_event(&host, &actor, "removed", &info).await;
         Ok(Json(info))
     };
-    tokio::spawn(removal).await?
+    tasks::spawn(removal).await?
 }
 
 async fn record_event(host: &Host, actor: &Actor, verb: &str, volume: &VolumeInfo) {
@@ -208,7 +209,7 @@ async fn write_volume_file(
     content: Body,
 ) -> Result<Json<Option<VolumeEntry>>> {
     let written = volume_files::write_file(host, name, target, content);
-    tokio::spawn(written).await?.map(Json)
+    tasks::spawn(written).await?.map(Json)
 }
 
 /// Makes a directory in a volume, sets the mode and owner of an entry, or removes it.
@@ -225,5 +226,5 @@ async fn change_volume(
     Json(change): Json<ChangeVolume>,
 ) -> Result<Json<Option<VolumeEntry>>> {
     let changed = volume_files::change_file(host, name, change);
-    tokio::spawn(changed).await?.map(Json)
+    tasks::spawn(changed).await?.map(Json)
 }

@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_outbound::Outbound;
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::SandboxState;
@@ -102,7 +103,7 @@ impl Backups {
         };
         let location = location.clone();
         // It reads files, and the directory may be on a network's disk.
-        let bucket = tokio::task::spawn_blocking(move || Bucket::open(&location, &s3, create));
+        let bucket = tasks::spawn_blocking(move || Bucket::open(&location, &s3, create));
         let key = NamedKey {
             domain: store.domain.clone(),
             key: store.key.clone(),
@@ -142,7 +143,7 @@ impl Backups {
             return Ok(());
         };
         let disk = BackupDisk::new(self.host.state.root(), directory);
-        tokio::task::spawn_blocking(move || work(&disk)).await?
+        tasks::spawn_blocking(move || work(&disk)).await?
     }
 
     /// Opens an existing location: the named one, or that of the options.

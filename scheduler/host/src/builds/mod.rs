@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use futures::StreamExt;
+use tidepool_basics::tasks;
 use tidepool_builder::{BuildError, remove_abandoned_sandboxes};
 use tidepool_host_client::HostClient;
 use tidepool_proto::SandboxId;
@@ -56,7 +57,7 @@ pub(crate) fn start_build(
         request.name = normalize_name(&request.name)?;
     }
     let (events, receiver) = mpsc::channel(QUEUED_EVENTS);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let _slot = BUILD_SLOTS.acquire().await;
         sweep_if_due(&host);
         let is_named = !request.name.is_empty();
@@ -201,7 +202,7 @@ fn sweep_if_due(host: &Host) {
         return;
     }
     *last = Some(Instant::now());
-    tokio::spawn(sweep_sandboxes(HostClient::on_socket(&host.config.socket)));
+    tasks::spawn(sweep_sandboxes(HostClient::on_socket(&host.config.socket)));
 }
 
 async fn sweep_sandboxes(client: HostClient) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use tidepool_basics::tasks;
 use tidepool_proto::api::{CreateSandbox, ExecEvent, ExecRequest, SandboxInfo};
 use tidepool_proto::turn::ExitStatus;
 use tokio::sync::mpsc::{self, Receiver};
@@ -54,10 +55,10 @@ pub(crate) async fn start_entrypoint(
         let (id, (sender, events)) = (info.id.to_string(), mpsc::channel(QUEUED_EVENTS));
         if host.membership.is_none() {
             let sandbox = host.locator().find_here(&id).await?;
-            tokio::spawn(run_exec(host.clone(), sandbox, command, sender));
+            tasks::spawn(run_exec(host.clone(), sandbox, command, sender));
         } else {
             // After a repeated request, the sandbox may run on another host.
-            tokio::spawn(ExecRelay::new(host.clone(), id.clone(), command, sender).run());
+            tasks::spawn(ExecRelay::new(host.clone(), id.clone(), command, sender).run());
         }
         wait_for_start(events).await?;
         host.locator().show_sandbox(&id).await

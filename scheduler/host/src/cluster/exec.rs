@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tidepool_basics::tasks;
 use tidepool_host_client::calls;
 use tidepool_proto::api::{ExecEvent, ExecRequest};
 use tidepool_proto::exec_output::OutputRelay;
@@ -110,7 +111,7 @@ impl ExecRelay {
     async fn run_here(&mut self, sandbox: Arc<Sandbox>) -> Result<Attempt> {
         let (tx, mut events) = mpsc::channel(QUEUED_EVENTS);
         let (host, request) = (self.host.clone(), self.request.clone());
-        tokio::spawn(run_exec(host, sandbox, request, tx));
+        tasks::spawn(run_exec(host, sandbox, request, tx));
         let mut started = false;
         loop {
             let event = tokio::select! {

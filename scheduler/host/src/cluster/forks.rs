@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use axum::http::HeaderName;
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_host_client::calls;
 use tidepool_proto::api::{FailedFork, ForkMany, ForkRequest, Forks, MAX_FORKS, RestoreInfo};
 use tidepool_proto::{CheckpointId, ErrorKind};
@@ -93,7 +94,7 @@ pub(crate) async fn fork_many(
     let hosts = Vec::from_iter(std::iter::once(None).chain(others));
     let makers = hosts.repeat(FORKS_AT_ONCE).into_iter().map(|addr| {
         let batch = batch.clone();
-        tokio::spawn(async move { batch.make_forks(addr).await })
+        tasks::spawn(async move { batch.make_forks(addr).await })
     });
     for maker in futures::future::join_all(makers).await {
         maker?;

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::placement::HostLoad;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
@@ -156,7 +157,7 @@ impl LeaseKeeper {
         // In a task of its own, which goes on if the caller gives up: the client has to learn that
         // a node is silent.
         let renewal =
-            tokio::spawn(async move { client.renew_with_load(id, run, seen, load).await });
+            tasks::spawn(async move { client.renew_with_load(id, run, seen, load).await });
         let renewed = renewal.await??;
         let length = Duration::from_millis(renewed.length_ms);
         membership.extend_lease(sent_at + length.saturating_sub(MARGIN))?;
@@ -164,7 +165,7 @@ impl LeaseKeeper {
             // The run stays, and so does its lease. After a failure, the next lease asks again.
             let (client, record) = (self.host.store.client.clone(), membership.record());
             let declaration = async move { client.register_host(record).await };
-            tokio::spawn(tokio::time::timeout(RENEWAL_TIMEOUT, declaration));
+            tasks::spawn(tokio::time::timeout(RENEWAL_TIMEOUT, declaration));
         }
         membership.accept_list(renewed);
         Ok(())

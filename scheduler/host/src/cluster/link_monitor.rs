@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use rand::seq::{IteratorRandom, SliceRandom};
+use tidepool_basics::tasks;
 use tidepool_host_client::Detour;
 use tidepool_proto::HostId;
 use tidepool_proto::hosts::{Host as HostRecord, HostState};
@@ -42,7 +43,7 @@ pub(crate) async fn monitor_links(host: Arc<Host>, membership: Arc<Membership>) 
                 unprobed.shuffle(&mut rand::rng());
             }
             if let Some(peer) = unprobed.pop() {
-                tokio::spawn(probe_unsuspected(membership.clone(), peer.addr));
+                tasks::spawn(probe_unsuspected(membership.clone(), peer.addr));
             }
         }
         let suspects = peers.links.take_suspects();
@@ -97,7 +98,7 @@ async fn examine_link(
     };
     let detours = match known.and_then(|link| link.detour) {
         Some(proven) => vec![proven],
-        None => (others.iter().map(build_detour)).choose_multiple(&mut rand::rng(), DETOUR_TRIALS),
+        None => (others.iter().map(build_detour)).sample(&mut rand::rng(), DETOUR_TRIALS),
     };
     let trials = join_all(detours.iter().map(|d| peers.probe(peer.addr, Some(*d))));
     let (works, trials) = tokio::join!(peers.probe(peer.addr, None), trials);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use tidepool_basics::tasks;
 use tidepool_proto::api::{BlockedMove, MovePlan, PlannedMove, SandboxState};
 use tidepool_proto::hosts::{Assignment, HostState};
 use tidepool_proto::placement::{Demand, Placement};
@@ -136,7 +137,7 @@ pub(super) async fn plan_drain(host: &Host) -> Result<MovePlan> {
 /// they are the hardest to fit.
 pub(super) async fn offer_running(host: &Host, membership: &Membership) -> Result<Vec<Offer>> {
     let room = host.room.clone();
-    let sizes = tokio::task::spawn_blocking(move || room.measure_each(|_| true)).await?;
+    let sizes = tasks::spawn_blocking(move || room.measure_each(|_| true)).await?;
     let mut offers = Vec::new();
     for sandbox in host.sandboxes.list_on_disk()? {
         let runs = matches!(

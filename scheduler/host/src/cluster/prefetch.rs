@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_proto::api::{Prefetch, SandboxState};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -47,7 +48,7 @@ pub(crate) async fn prefetch_sandbox(host: &Host, which: &str, request: &Prefetc
     let earlier = ahead.take().map(|earlier| earlier.checkpoint);
     let report = Reporter::silent();
     let checkpoint = host.stage(sandbox.id, &manifest, earlier, &report).await?;
-    let expiry = AbortOnDropHandle::new(tokio::spawn(expire_staged(sandbox.clone())));
+    let expiry = AbortOnDropHandle::new(tasks::spawn(expire_staged(sandbox.clone())));
     *ahead = Some(StagedAhead {
         checkpoint,
         _expiry: expiry,

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use tidepool_basics::tasks;
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::hosts::Assignment;
 use tidepool_proto::placement::derive_ticket;
@@ -84,7 +85,7 @@ impl Reconciler {
             };
             // Without a permit, skip the sandbox. This function runs again when a start ends.
             if let Ok(permit) = permit {
-                tokio::spawn(self.clone().take_step(id, assignment, step, permit));
+                tasks::spawn(self.clone().take_step(id, assignment, step, permit));
             }
         }
     }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_proto::api::Prefetch;
 use tidepool_proto::{ErrorKind, SandboxId};
 
@@ -38,7 +39,7 @@ pub(crate) async fn watch_assignments(host: Arc<Host>, membership: Arc<Membershi
         }
         for id in news.expected.iter().flat_map(|id| id.as_ref().try_into()) {
             let (host, id) = (host.clone(), SandboxId(id));
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 if let Err(e) = prefetch_expected(&host, id).await {
                     tracing::debug!(sandbox = %id, error = %e, "cannot prepare for a failover");
                 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use async_trait::async_trait;
+use tidepool_basics::tasks;
 use tidepool_fs::{NullSink, TreeIndex};
 use tidepool_inspector::TaskInfo;
 use tidepool_inspector::observation::Baseline;
@@ -57,7 +58,7 @@ impl ContainerCapturer {
                 _ => Ok(()),
             }
         };
-        tokio::task::spawn_blocking(secure).await?
+        tasks::spawn_blocking(secure).await?
     }
 
     /// Returns the failure of the disk in place of an error that it may have caused.
@@ -65,7 +66,7 @@ impl ContainerCapturer {
         let Some(disk) = self.running.disk.clone() else {
             return error;
         };
-        match tokio::task::spawn_blocking(move || disk.probe("the sandbox")).await {
+        match tasks::spawn_blocking(move || disk.probe("the sandbox")).await {
             Ok(Err(failure)) => failure.with_source(error),
             _ => error,
         }
@@ -140,7 +141,7 @@ impl Capturer for ContainerCapturer {
     async fn read_activity(&self, is_exempt: &(dyn Fn(u32) -> bool + Sync)) -> ProcessActivity {
         let running = &self.running;
         let (inspector, slot) = (self.host.inspector.clone(), running.observed.slot);
-        let Ok(Ok(now)) = tokio::task::spawn_blocking(move || inspector.tasks(slot)).await else {
+        let Ok(Ok(now)) = tasks::spawn_blocking(move || inspector.tasks(slot)).await else {
             return ProcessActivity::MayHaveRun;
         };
         let counts = |task: &TaskInfo| task.tgid != running.init_pid && !is_exempt(task.ns_tgid);
@@ -160,7 +161,7 @@ impl Capturer for ContainerCapturer {
         let effects = self.running.add_early_changes(effects).await;
         let mut reader = UpperReader::new(&self.host, &self.running, index);
         let read = move || reader.read_upper(&effects, &mut NullSink);
-        let read = tokio::task::spawn_blocking(read).await??;
+        let read = tasks::spawn_blocking(read).await??;
         read.map(|read| read.index).ok_or_else(|| {
             HostError::failed(
                 "files changed while the sandbox was frozen: something outside writes to them",

@@ -5,20 +5,20 @@ use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
+use tidepool_basics::tasks::{self, BlockingTask};
 use tidepool_fs::ext4::InodeStamps;
 use tidepool_inspector::{DirtyInode, FileEffects};
-use tokio::task::JoinHandle;
 
 use crate::disks::sandbox_disk::Disk;
 
 /// A search that runs beside the first command.
-pub(crate) struct EarlyChanges(JoinHandle<io::Result<Vec<DirtyInode>>>);
+pub(crate) struct EarlyChanges(BlockingTask<io::Result<Vec<DirtyInode>>>);
 
 impl EarlyChanges {
     /// Call this once the inspector reports all further changes.
     pub(super) fn search(disk: &Disk, stamps: Arc<InodeStamps>) -> Self {
         let device = disk.find_device().and_then(File::open);
-        Self(tokio::task::spawn_blocking(move || {
+        Self(tasks::spawn_blocking(move || {
             let changed = stamps.find_changed(&device?)?.into_iter();
             Ok(changed
                 .map(|d| DirtyInode {

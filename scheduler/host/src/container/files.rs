@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_fs::capture::{KnownChanges, LargeFiles, capture_changes};
 use tidepool_fs::{
     CaptureError, CaptureOptions, CapturedTree, ChunkSink, ChunkSource, DirtyInode,
@@ -95,7 +96,7 @@ impl CaptureContext<'_> {
         let mut reader = UpperReader::new(self.host, self.running, self.last_index.cloned());
         reader.rules = self.request.choose_rules();
         let (effects, mut sink) = (effects.clone(), self.request.upload.sink());
-        tokio::task::spawn_blocking(move || {
+        tasks::spawn_blocking(move || {
             // A change in the same clock tick as an earlier one raises no event. So this tick has
             // to end before later changes can be trusted to show.
             let tick = Moment::now();
@@ -131,7 +132,7 @@ impl CaptureContext<'_> {
     pub(crate) async fn list_held_files(&self) -> Result<Vec<HeldFile>> {
         let pids = self.list_other_pids().await?;
         let (runtime, name) = (self.host.runtime.clone(), self.running.name.clone());
-        tokio::task::spawn_blocking(move || {
+        tasks::spawn_blocking(move || {
             let watched = runtime.list_watched_files(&name);
             let mut held = watched.context("listing the files that processes watch")?;
             for pid in pids {

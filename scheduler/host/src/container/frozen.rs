@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tidepool_basics::tasks;
 use tidepool_fs::images::TreePart;
 use tidepool_inspector::observation::Observation;
 use tidepool_inspector::summary::merge_file_effects;
@@ -56,7 +57,7 @@ pub(crate) struct ProcessDump {
 }
 
 /// Yields the tasks as they rest after the thaw, or None if something ran, or may have.
-pub(crate) type Settling = tokio::task::JoinHandle<Option<TaskTable>>;
+pub(crate) type Settling = tasks::BlockingTask<Option<TaskTable>>;
 
 impl CaptureContext<'_> {
     /// Freezes the sandbox, captures its files and, if asked, its processes, and lets it go on.
@@ -109,7 +110,7 @@ impl CaptureContext<'_> {
 
     pub(crate) fn begin_settling(&self, watch: Option<ThawWatch>) -> Settling {
         let init_pid = self.running.init_pid;
-        tokio::task::spawn_blocking(move || wait_until_settled(watch?, init_pid))
+        tasks::spawn_blocking(move || wait_until_settled(watch?, init_pid))
     }
 
     pub(crate) async fn enter_stage(&self, stage: Stage) -> Slot<'_> {
@@ -217,13 +218,13 @@ impl CaptureContext<'_> {
     ) -> Result<(ProcessImage, TreePart)> {
         self.request.upload.mark_used();
         let (runtime, name) = (self.host.runtime.clone(), self.running.name.clone());
-        tokio::spawn(async move { runtime.prepare_dump(&name).await });
+        tasks::spawn(async move { runtime.prepare_dump(&name).await });
         let dump = Arc::new(dump);
         let _slot = self.enter_stage(Stage::Chunk).await;
         for _ in 0..CUT_AGAIN {
             let (pages, key) = (self.running.pages.clone(), self.host.store.key.clone());
             let (mut sink, own) = (self.request.upload.sink(), dump.clone());
-            let captured = tokio::task::spawn_blocking(move || {
+            let captured = tasks::spawn_blocking(move || {
                 own.images.add_init()?;
                 (pages.lock()).capture(&own.dir.path(), &own.images.pages, &key, &mut sink)
             });
@@ -234,8 +235,7 @@ impl CaptureContext<'_> {
             if let Some(served) = dump.served.clone().filter(|_| !missing.is_empty()) {
                 // A checkpoint without processes has left the owed packs to the collection.
                 let mut sink = self.request.upload.sink();
-                tokio::task::spawn_blocking(move || served.offer_packs(&missing, &mut sink))
-                    .await??;
+                tasks::spawn_blocking(move || served.offer_packs(&missing, &mut sink)).await??;
                 missing = self.pin_shared_packs(&captured.packs).await?;
             }
             let mut pages = self.running.pages.lock();
@@ -249,7 +249,7 @@ impl CaptureContext<'_> {
                 let (tree, root) = (captured.tree, captured.root.clone());
                 pages.remember(dump.images.pages.serial, captured);
                 // Freeing the memory of the images need not delay the commit.
-                tokio::task::spawn_blocking(move || drop(dump));
+                tasks::spawn_blocking(move || drop(dump));
                 return Ok((image, TreePart { tree, root }));
             }
             // The packs were collected, or the upload of an earlier dump failed.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use tidepool_basics::tasks;
 use tidepool_fs::ChunkSource;
 use tidepool_fs::restore::apply_edits;
 use tidepool_proto::api::SandboxUsage;
@@ -82,7 +83,7 @@ impl Instance for Container {
     async fn count_unread_bytes(&self, listener_port: u16, client_port: u16) -> u64 {
         let pid = self.init_pid;
         let count = move || count_unread_bytes(pid, listener_port, client_port);
-        tokio::task::spawn_blocking(count).await.unwrap_or(0)
+        tasks::spawn_blocking(count).await.unwrap_or(0)
     }
 
     async fn has_file(&self, path: &str) -> bool {
@@ -117,7 +118,7 @@ impl Instance for Container {
             })
         };
         let describe_all = move || processes.into_iter().filter_map(describe).collect();
-        Ok(tokio::task::spawn_blocking(describe_all).await?)
+        Ok(tasks::spawn_blocking(describe_all).await?)
     }
 
     async fn read_usage(&self) -> Result<SandboxUsage> {

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_fs::TreeIndex;
 use tidepool_fs::capture::{DiskWrites, LargeFiles};
 use tidepool_inspector::DiskWatch;
@@ -55,5 +56,5 @@ pub(super) async fn watch_large_files(
         }
         Some(Arc::new(Mutex::new(files)))
     };
-    tokio::task::spawn_blocking(begin).await.ok()?
+    tasks::spawn_blocking(begin).await.ok()?
 }

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_inspector::Inspector;
 
 use crate::container::host::ContainerHost;
@@ -14,8 +15,8 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) fn start_maintenance(host: &Arc<ContainerHost>) {
-    tokio::spawn(keep_checking_servers(host.clone()));
-    tokio::spawn(keep_searching_disks(host.clone()));
+    tasks::spawn(keep_checking_servers(host.clone()));
+    tasks::spawn(keep_searching_disks(host.clone()));
     // Draining blocks, so it has a thread. Threads outlive the tasks, so it holds a weak handle.
     let inspector = Arc::downgrade(&host.inspector);
     std::thread::spawn(move || keep_draining_logs(&inspector));
@@ -25,7 +26,7 @@ async fn keep_checking_servers(host: Arc<ContainerHost>) {
     for number in 0.. {
         tokio::time::sleep(INTERVAL).await;
         let own = host.clone();
-        let _ = tokio::task::spawn_blocking(move || own.memory.dumps.evict_unused()).await;
+        let _ = tasks::spawn_blocking(move || own.memory.dumps.evict_unused()).await;
         host.memory.page_servers.check_all().await;
         let look = plan_look(&host, number);
         host.watched_disks.kill_failed(&host.runtime, look).await;
@@ -37,7 +38,7 @@ async fn keep_searching_disks(host: Arc<ContainerHost>) {
         tokio::time::sleep(SEARCH_INTERVAL).await;
         let (own, look) = (host.clone(), plan_look(&host, number));
         let search = move || own.watched_disks.search_lost_tables(look);
-        let _ = tokio::task::spawn_blocking(search).await;
+        let _ = tasks::spawn_blocking(search).await;
     }
 }
 

@@ -1,6 +1,7 @@
 //! Asks the inspector about a sandbox at the end of a turn, and sums the observation up for the
 //! capture policy. The other steps of a capture are the main callers.
 
+use tidepool_basics::tasks;
 use tidepool_inspector::observation::{Observation, observe, observe_unless_ran};
 use tidepool_inspector::summary::summarize;
 use tidepool_inspector::{Activity, FileEffects};
@@ -28,7 +29,7 @@ pub(crate) async fn observe_needed_parts(
 ) -> Result<Observation> {
     let (inspector, slot) = (host.inspector.clone(), running.observed.slot);
     let (init_pid, baseline) = (running.init_pid, running.baseline.clone());
-    tokio::task::spawn_blocking(move || {
+    tasks::spawn_blocking(move || {
         let read = if dumps_if_ran {
             observe_unless_ran
         } else {
@@ -46,7 +47,7 @@ pub(crate) async fn take_file_effects(
     running: &ObservedContainer,
 ) -> Result<FileEffects> {
     let (inspector, slot) = (host.inspector.clone(), running.observed.slot);
-    tokio::task::spawn_blocking(move || {
+    tasks::spawn_blocking(move || {
         let effects = inspector.take(slot);
         effects.map(|e| e.files).map_err(HostError::caused_by)
     })
@@ -74,7 +75,7 @@ pub(crate) async fn read_activity_since(
     let (inspector, slot) = (host.inspector.clone(), running.observed.slot);
     let (tasks, mark) = (observation.tasks.clone(), observation.mark);
     let read = move || inspector.activity_since(slot, &mark, &tasks);
-    let activity = tokio::task::spawn_blocking(read).await?;
+    let activity = tasks::spawn_blocking(read).await?;
     activity.map_err(HostError::caused_by)
 }
 

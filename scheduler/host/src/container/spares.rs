@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
+use tidepool_basics::tasks;
 use tidepool_proto::SandboxId;
 use tidepool_runtime::{Created, SandboxName, Shortcut, SpareContainer};
 
@@ -32,7 +33,7 @@ impl ContainerHost {
             && let Some(kind) = Kind::of(launch.image, launch.spec)
             && self.spares.recent.lock().add(&kind, Instant::now())
         {
-            tokio::spawn(self.clone().keep_spare(kind));
+            tasks::spawn(self.clone().keep_spare(kind));
         }
     }
 

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use tidepool_basics::tasks;
 use tidepool_fs::TreeIndex;
 use tidepool_fs::ext4::InodeStamps;
 use tidepool_proto::manifest::{Compat, Manifest};
@@ -131,7 +132,7 @@ impl ContainerHost {
         };
         let mut source = self.store.fetcher();
         let fetch = move || disk.fetch_all_contents(&mut source);
-        let fetched = tokio::task::spawn_blocking(fetch).await?;
+        let fetched = tasks::spawn_blocking(fetch).await?;
         fetched.map_err(offer_salvage).context("restoring files")
     }
 
@@ -162,7 +163,7 @@ impl ContainerHost {
         let disks = self.disks.clone();
         // The directory goes along, so that it outlives the work also if this is cancelled.
         let create = move || disks.computed.create(&order).map(|files| (files, dir));
-        let created = tokio::task::spawn_blocking(create).await?;
+        let created = tasks::spawn_blocking(create).await?;
         let (computed, dir) = created.map_err(offer_salvage).context("restoring files")?;
         let files = StagedFiles {
             dir,

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use serde::Deserialize;
+use tidepool_basics::tasks;
 use tidepool_inspector::Target;
 use tidepool_inspector::memory::MemoryFiles;
 use tidepool_inspector::observation::Baseline;
@@ -181,7 +182,7 @@ impl<'a> Starter<'a> {
         self.update_released_files().await;
         runtime.connect(name, key).await?;
         let pid = running.init_pid;
-        running.pristine = Some(tokio::task::spawn_blocking(move || MemoryFiles::read(pid)).await?);
+        running.pristine = Some(tasks::spawn_blocking(move || MemoryFiles::read(pid)).await?);
         Ok(running)
     }
 
@@ -284,7 +285,7 @@ impl<'a> Starter<'a> {
     /// Comes after all writes of the host, and before the programs of a new container run.
     pub(super) async fn reserve_inodes(&self) -> Result<()> {
         let disk = self.launch.dir.disk();
-        tokio::task::spawn_blocking(move || disk.reserve_inodes()).await?
+        tasks::spawn_blocking(move || disk.reserve_inodes()).await?
     }
 
     pub(super) fn build_init_client(&self) -> Result<InitClient> {

@@ -3,6 +3,7 @@
 
 use std::time::Instant;
 
+use tidepool_basics::tasks;
 use tidepool_inspector::TouchWatch;
 use tidepool_inspector::observation::Observation;
 use tidepool_scheduler_core::capture_policy::ProcessDemand;
@@ -58,7 +59,7 @@ impl CaptureContext<'_> {
     pub(crate) async fn prepare_watch(&self) -> Result<()> {
         if self.request.untouched != UntouchedServers::Dump {
             let inspector = self.host.inspector.clone();
-            tokio::task::spawn_blocking(move || inspector.prepare_touch_watches()).await?;
+            tasks::spawn_blocking(move || inspector.prepare_touch_watches()).await?;
         }
         Ok(())
     }
@@ -68,8 +69,7 @@ impl CaptureContext<'_> {
         let (inspector, dumped) = (self.host.inspector.clone(), dumped.clone());
         let (slot, init_pid) = (self.running.observed.slot, self.running.init_pid);
         let begin = move || TouchWatch::begin(&inspector, slot, init_pid, &dumped);
-        let (watch, held) =
-            tokio::join!(tokio::task::spawn_blocking(begin), self.list_held_files());
+        let (watch, held) = tokio::join!(tasks::spawn_blocking(begin), self.list_held_files());
         Ok(WatchedDump {
             at: Instant::now(),
             watch: watch.map_err(|e| e.to_string())??,

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_basics::tasks;
+
 use super::expiry::keep_expiring;
 use super::idle_sandboxes::keep_finding_idle;
 use super::images::{keep_evicting_images, keep_removing_layers};
@@ -22,18 +24,18 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts the loops.
 pub(super) fn start_chores(host: &Arc<Host>) {
-    tokio::spawn(keep_following_upkeep(host.clone()));
-    tokio::spawn(keep_stopping_paused(host.clone()));
-    tokio::spawn(keep_finding_idle(host.clone()));
-    tokio::spawn(keep_relieving_memory(host.clone()));
-    tokio::spawn(keep_discarding_ready(host.clone()));
-    tokio::spawn(keep_moving_sandboxes(host.clone()));
-    tokio::spawn(keep_expiring(host.clone()));
-    tokio::spawn(keep_sharing_disk_space(host.clone()));
-    tokio::spawn(keep_retrying_failures(host.clone()));
-    tokio::spawn(keep_evicting_images(host.clone()));
-    tokio::spawn(keep_removing_layers(host.clone()));
-    tokio::spawn(return_freed_memory());
+    tasks::spawn(keep_following_upkeep(host.clone()));
+    tasks::spawn(keep_stopping_paused(host.clone()));
+    tasks::spawn(keep_finding_idle(host.clone()));
+    tasks::spawn(keep_relieving_memory(host.clone()));
+    tasks::spawn(keep_discarding_ready(host.clone()));
+    tasks::spawn(keep_moving_sandboxes(host.clone()));
+    tasks::spawn(keep_expiring(host.clone()));
+    tasks::spawn(keep_sharing_disk_space(host.clone()));
+    tasks::spawn(keep_retrying_failures(host.clone()));
+    tasks::spawn(keep_evicting_images(host.clone()));
+    tasks::spawn(keep_removing_layers(host.clone()));
+    tasks::spawn(return_freed_memory());
     host.backends.start_maintenance();
 }
 

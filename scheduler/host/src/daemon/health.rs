@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
+use tidepool_basics::tasks;
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::api::health::{
     Condition, ConditionKind, FleetHealth, Health, HealthState, HostReport, condense_conditions,
@@ -89,7 +90,7 @@ impl HealthMonitor {
             is_outdated: AtomicBool::new(false),
             healer: Healer::default(),
         });
-        tokio::spawn(monitor.clone().keep_checking());
+        tasks::spawn(monitor.clone().keep_checking());
         monitor
     }
 

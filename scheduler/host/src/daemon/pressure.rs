@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tidepool_basics::tasks;
 use tidepool_proto::SandboxId;
 use tidepool_proto::placement::{Resident, choose_evictions};
 use tokio::task::JoinHandle;
@@ -60,7 +61,7 @@ pub(super) async fn keep_relieving_memory(host: Arc<Host>) {
 fn start_rescues(host: &Arc<Host>) {
     let due = host.room.take_due_rescues().into_iter();
     for sandbox in due.filter_map(|id| host.sandboxes.get(id)) {
-        tokio::spawn(rescue_sandbox(host.clone(), sandbox));
+        tasks::spawn(rescue_sandbox(host.clone(), sandbox));
     }
 }
 
@@ -82,7 +83,7 @@ impl Shortage<'_> {
         self.collect_evictions().await;
         let room = self.host.room.clone();
         let measure = move || (room.measure_each(|_| true), room.measure());
-        let Ok((sizes, used)) = tokio::task::spawn_blocking(measure).await else {
+        let Ok((sizes, used)) = tasks::spawn_blocking(measure).await else {
             return false;
         };
         self.start_evictions(&sizes, used);
@@ -125,7 +126,7 @@ impl Shortage<'_> {
         for resident in chosen.iter().take(MAX_EVICTIONS - self.evictions.len()) {
             if let Some(sandbox) = host.sandboxes.get(resident.id) {
                 self.holds.remove(&resident.id);
-                let eviction = tokio::spawn(evict_sandbox(host.clone(), sandbox));
+                let eviction = tasks::spawn(evict_sandbox(host.clone(), sandbox));
                 self.evictions.insert(resident.id, eviction);
             }
         }
@@ -137,7 +138,7 @@ impl Shortage<'_> {
             let is_free = !self.holds.contains_key(id) && !self.evictions.contains_key(id);
             if let Some(sandbox) = (self.host.sandboxes.get(*id)).filter(|_| has_grown && is_free) {
                 let release = CancellationToken::new();
-                tokio::spawn(hold_sandbox(self.host.clone(), sandbox, release.clone()));
+                tasks::spawn(hold_sandbox(self.host.clone(), sandbox, release.clone()));
                 self.holds.insert(*id, release.drop_guard());
             }
         }

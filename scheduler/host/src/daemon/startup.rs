@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::serve::Listener;
+use tidepool_basics::tasks;
 use tidepool_outbound::Outbound;
 use tidepool_proto::{DomainId, DomainKey};
 use tidepool_store_node::Node;
@@ -123,11 +124,11 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
     let (deaths, reported_deaths) = unbounded_channel();
     let host = Arc::new(Host::new(Arc::new(context), membership, deaths));
     host.label_events();
-    tokio::spawn(resume_images(host.clone()));
+    tasks::spawn(resume_images(host.clone()));
     take_over_sandboxes(&host, succession).await?;
-    tokio::spawn(handle_deaths(host.clone(), reported_deaths));
+    tasks::spawn(handle_deaths(host.clone(), reported_deaths));
     let backups = Arc::new(Backups::new(host.clone(), store.operator.clone(), outbound));
-    tokio::spawn(keep_making_backups(backups.clone()));
+    tasks::spawn(keep_making_backups(backups.clone()));
     start_chores(&host);
     let id = choose_host_id(&host);
     let starts = (webhooks.iter()).map(|hook| hook.clone().start(host.events.clone(), id));
@@ -350,11 +351,11 @@ async fn join_cluster(host: &Arc<Host>, membership: &Arc<Membership>) -> Result<
     claim_lone_sandboxes(host, membership).await?;
     keeper.register_first().await?;
     let reconciler = Reconciler::new(host.clone(), membership.clone());
-    tokio::spawn(keeper.run(reconciler.clone()));
-    tokio::spawn(watch_assignments(host.clone(), membership.clone()));
-    tokio::spawn(probe_store(host.clone(), membership.clone()));
-    tokio::spawn(monitor_links(host.clone(), membership.clone()));
-    tokio::spawn(fetch_images(host.clone()));
+    tasks::spawn(keeper.run(reconciler.clone()));
+    tasks::spawn(watch_assignments(host.clone(), membership.clone()));
+    tasks::spawn(probe_store(host.clone(), membership.clone()));
+    tasks::spawn(monitor_links(host.clone(), membership.clone()));
+    tasks::spawn(fetch_images(host.clone()));
     // The lease guard may keep sandboxes frozen until the lease is valid.
     membership.wait_for_lease().await;
     Ok(reconciler)

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_proto::{DomainId, DomainKey, ErrorKind};
 use tidepool_startup::address::{Address, resolve_all, resolve_any};
 use tidepool_store_client::{Client, ClientConfig, ClientIdentity};
@@ -198,7 +199,7 @@ async fn connect_by_names(names: &[Address], identity: &ClientIdentity) -> Resul
     let listed: Vec<_> = names.iter().map(ToString::to_string).collect();
     let client = wait_for(&format!("the store at {}", listed.join(", ")), connect).await?;
     let (following, names) = (client.clone(), names.to_vec());
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         loop {
             tokio::time::sleep(LOOKUP_INTERVAL).await;
             following.suggest_addresses(resolve_all(&names).await);
@@ -220,7 +221,7 @@ fn keep_renewed(
         client: client.clone(),
         domain: domain.clone(),
     };
-    tokio::spawn(renewal.run(source));
+    tasks::spawn(renewal.run(source));
     Ok(certificate)
 }
 

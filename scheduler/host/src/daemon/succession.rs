@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_proto::hosts::{Host as HostRecord, HostState};
 use tidepool_proto::{HostId, HostRun};
 use tidepool_store_client::Client;
@@ -72,7 +73,7 @@ impl Succession {
             && File::create_new(dir.join(STARTING_FILE)).is_ok()
         {
             let renewals = renew_earlier_run(client.clone(), id);
-            tokio::spawn(tokio::time::timeout(START_TIME, renewals));
+            tasks::spawn(tokio::time::timeout(START_TIME, renewals));
         }
     }
 

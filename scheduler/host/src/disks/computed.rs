@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, linkat};
+use tidepool_basics::tasks;
 use tidepool_fs::TreeIndex;
 use tidepool_fs::ext4::{BaseFile, InodeStamps, Layout, LoadedTree, Placement, load_tree};
 use tidepool_proto::{SandboxId, TreeId};
@@ -229,7 +230,7 @@ impl ComputedDisks {
             && KEPT_BYTES.contains(&count_contents(layout))
         {
             let plan = plan.clone();
-            *self.kept.lock() = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+            *self.kept.lock() = Some(AbortOnDropHandle::new(tasks::spawn(async move {
                 tokio::time::sleep(KEPT_TIME).await;
                 drop(plan);
             })));

@@ -22,6 +22,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 
 use crate::disks::computed::ComputedDisks;
 use crate::disks::free_space::DiskSpace;
@@ -97,7 +98,7 @@ impl Disks {
     /// Makes the disk of a sandbox, unless it has one.
     pub(crate) async fn create_disk(&self, dir: &SandboxDir, limit: u64) -> Result<()> {
         let (spares, dir) = (self.spares.clone(), dir.clone());
-        tokio::task::spawn_blocking(move || {
+        tasks::spawn_blocking(move || {
             std::fs::create_dir_all(&dir.0).context(format!("making {}", dir.0.display()))?;
             spares.create(&dir.0, limit)
         })

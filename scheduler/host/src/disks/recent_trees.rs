@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_fs::TreeIndex;
 use tidepool_proto::{SandboxId, TreeId};
 
@@ -24,9 +25,9 @@ impl RecentTrees {
     pub(super) fn start() -> Arc<Self> {
         let this = Arc::default();
         let weak: Weak<Self> = Arc::downgrade(&this);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             while let Some(this) = weak.upgrade() {
-                tokio::task::spawn_blocking(move || drop(this.take_unused()));
+                tasks::spawn_blocking(move || drop(this.take_unused()));
                 tokio::time::sleep(SWEEP_INTERVAL).await;
             }
         });
@@ -37,7 +38,7 @@ impl RecentTrees {
         let was_unused = false;
         let older = self.0.lock().insert(sandbox, Recent { index, was_unused });
         // Freeing a large index takes a while.
-        tokio::task::spawn_blocking(move || drop(older));
+        tasks::spawn_blocking(move || drop(older));
     }
 
     pub(crate) fn find_own(&self, sandbox: SandboxId) -> Option<Arc<TreeIndex>> {

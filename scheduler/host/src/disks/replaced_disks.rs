@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_fs::{ChunkSource, SourceError};
 use tidepool_proto::{ChunkName, SandboxId, SessionId, TreeId};
 use tokio::runtime::Handle;
-use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
 use crate::disks::replaced_disk::{LastFiles, ReplacedDisk};
@@ -147,7 +148,7 @@ impl ReplacedDisks {
         // The task must find its disk in the list.
         let (mut kept, disk) = (self.kept.lock(), Arc::new(disk));
         let (this, checked) = (self.clone(), disk.clone());
-        let task = tokio::spawn(async move {
+        let task = tasks::spawn(async move {
             let copied = wait_for_copy(&checked, successor).await;
             while let Err(e) = this.check_chunks(&checked, copied).await {
                 let sandbox = checked.files.sandbox;
@@ -171,7 +172,7 @@ impl ReplacedDisks {
         except: Option<TreeId>,
     ) -> Result<()> {
         let (this, disk) = (self.clone(), disk.clone());
-        let chunks = spawn_blocking(move || disk.list_chunks(&this.store, except)).await?;
+        let chunks = tasks::spawn_blocking(move || disk.list_chunks(&this.store, except)).await?;
         let names = Vec::from_iter(chunks.map_err(|e| source_error(&e))?.names().copied());
         for batch in names.chunks(BATCH_CHUNKS) {
             let (this, batch) = (self.clone(), batch.to_vec());
@@ -179,7 +180,9 @@ impl ReplacedDisks {
                 Err(e) if is_loss(&e) => this.rescue_chunks(&batch).map(drop),
                 read => read.map(drop),
             };
-            spawn_blocking(check).await?.map_err(|e| source_error(&e))?;
+            tasks::spawn_blocking(check)
+                .await?
+                .map_err(|e| source_error(&e))?;
         }
         Ok(())
     }

@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_fs::ext4::{BaseFile, PIECE_BYTES};
 use tidepool_fs::{TreeIndex, find_dropped_chunks};
 use tidepool_proto::{ChunkName, ErrorKind};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OnceCell, Semaphore};
-use tokio::task::spawn_blocking;
 
 use crate::disks::free_space::{DiskSpace, Promise};
 use crate::disks::read_ahead::ReadAhead;
@@ -133,7 +133,7 @@ impl Supplier {
         companion: impl Send + 'static,
     ) -> Result<()> {
         let (this, listener) = (self.clone(), disk.listen()?);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let work = futures::future::join(this.answer_server(&base, listener), this.fill(&base));
             let end = async {
                 while disk.is_in_use() {
@@ -145,7 +145,7 @@ impl Supplier {
                 () = end => {}
             }
             // Closing a large file takes a while.
-            spawn_blocking(move || drop((base, companion)));
+            tasks::spawn_blocking(move || drop((base, companion)));
         });
         Ok(())
     }
@@ -279,7 +279,7 @@ impl Supplier {
 
     async fn fetch_on_thread(self: &Arc<Self>, base: &Arc<Base>, pieces: Vec<u64>) -> Result<bool> {
         let (this, base) = (self.clone(), base.clone());
-        spawn_blocking(move || this.fetch(&base.file, &pieces)).await?
+        tasks::spawn_blocking(move || this.fetch(&base.file, &pieces)).await?
     }
 
     /// Fetches sorted pieces. Returns false if the store has lost some. The others arrive even so.

@@ -7,6 +7,7 @@ pub(crate) mod trust;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use tidepool_basics::tasks;
 use tidepool_egress::{Book, EgressProxy, Rules, Setup, Start, answer_knock, serve};
 use tidepool_proto::Epoch;
 use tidepool_proto::manifest::Manifest;
@@ -92,7 +93,7 @@ impl RunningEgress {
             }
         });
         Ok(Some(Self {
-            _serving: AbortOnDropHandle::new(tokio::spawn(serve_router(proxy.clone(), router))),
+            _serving: AbortOnDropHandle::new(tasks::spawn(serve_router(proxy.clone(), router))),
             later_secrets: egress.later_secrets.into(),
             proxy,
             epoch: shared_epoch,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::ClientConfig;
+use tidepool_basics::tasks;
 use tidepool_egress::read_roots_as_pem;
 use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_runtime::{InitClient, JobRequest};
@@ -50,7 +51,7 @@ pub(super) async fn load_roots(host: &HostContext) -> Result<&(Arc<ClientConfig>
     };
     Ok(host
         .roots
-        .get_or_try_init(|| tokio::task::spawn_blocking(read))
+        .get_or_try_init(|| tasks::spawn_blocking(read))
         .await?)
 }
 

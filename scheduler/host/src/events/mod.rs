@@ -8,6 +8,7 @@ mod webhook_secrets;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::events::EventPage;
 use tidepool_proto::events::ReadEvents;
@@ -49,8 +50,8 @@ impl EventLog {
             tail: watch::Sender::default(),
             streams: Arc::new(Semaphore::new(MAX_STREAMS)),
         });
-        tokio::spawn(log.clone().keep_writing());
-        tokio::spawn(log.clone().keep_reading_tail());
+        tasks::spawn(log.clone().keep_writing());
+        tasks::spawn(log.clone().keep_reading_tail());
         log
     }
 

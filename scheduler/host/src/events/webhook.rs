@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use reqwest::{StatusCode, Url};
+use tidepool_basics::tasks;
 use tidepool_outbound::{Outbound, read_retry_after};
 use tidepool_proto::HostId;
 use tidepool_proto::api::events::LoggedEvent;
@@ -120,7 +121,7 @@ impl Webhook {
         };
         let first = log.store.client.claim_cursor(claim.clone());
         let _ = tokio::time::timeout(FIRST_CLAIM_TIME, first).await;
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             loop {
                 if let Err(e) = self.run_round(&log, &mut claim).await {
                     tracing::debug!(webhook = self.origin, error = %e, "cannot read the events");

@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, Weak};
 
+use tidepool_basics::tasks;
 use tidepool_e2b::{ENVD_PORT, is_gateway_record, serve_inside};
 use tidepool_proto::SandboxId;
 use tidepool_proto::teams::strip_team;
@@ -38,7 +39,7 @@ pub(super) async fn open_envd_port(
     };
     let (host, id) = (Arc::downgrade(host), sandbox.id);
     let read = move || read_annotation(host.clone(), id);
-    let served = tokio::spawn(serve_inside(
+    let served = tasks::spawn(serve_inside(
         listener,
         strip_team(&record.name).to_owned(),
         read,

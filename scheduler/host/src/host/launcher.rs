@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use tidepool_basics::tasks;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{Epoch, ErrorReason, SandboxId};
 use tidepool_runtime::SandboxSpec;
@@ -310,7 +311,7 @@ impl Launcher {
                 .await?,
             _envd_port: open_envd_port(&self.context, sandbox, &*instance).await,
             _idle_checkpoints: begin_idle_checkpoints(&self.context, sandbox),
-            _log_keeper: AbortOnDropHandle::new(tokio::spawn(keep_saving_log(
+            _log_keeper: AbortOnDropHandle::new(tasks::spawn(keep_saving_log(
                 self.context.clone(),
                 sandbox.clone(),
             ))),
@@ -359,7 +360,7 @@ impl Launcher {
                     continue;
                 }
                 if is_file_job(&key) {
-                    tokio::spawn(discard_job(member.init.clone(), key));
+                    tasks::spawn(discard_job(member.init.clone(), key));
                 } else if !is_settled && store.find_turn(sandbox.id, &key).await?.is_none() {
                     jobs.insert_unfollowed(key.clone(), checkpoints.clone());
                     jobs.set_service(&key, member.service.clone());

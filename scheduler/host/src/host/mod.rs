@@ -23,6 +23,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use tidepool_basics::tasks;
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::SandboxState;
 use tokio::sync::mpsc::UnboundedSender;
@@ -118,7 +119,7 @@ impl Host {
         sandbox.finish_start(state);
         self.comebacks.remove(sandbox.id);
         let (space, disk) = (self.disks.space.clone(), sandbox.dir.disk());
-        let admitted = tokio::task::spawn_blocking(move || space.admit(disk)).await;
+        let admitted = tasks::spawn_blocking(move || space.admit(disk)).await;
         if !admitted.unwrap_or(false)
             && let Err(e) = self.share_disk_space().await
         {
@@ -134,6 +135,6 @@ impl Host {
         let mut disks = self.disks.list_builds();
         disks.extend(sandboxes.iter().map(|s| s.dir.disk()));
         let space = self.disks.space.clone();
-        tokio::task::spawn_blocking(move || space.share(&disks)).await?
+        tasks::spawn_blocking(move || space.share(&disks)).await?
     }
 }

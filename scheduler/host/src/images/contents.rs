@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_fs::erofs::{ContentName, ContentTarget, FileContent, ImageTree, write_contents};
 use tidepool_proto::ErrorKind;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -112,7 +113,7 @@ impl IncompleteImage {
     async fn answer_hooks(self: &Arc<Self>, listener: UnixListener) {
         loop {
             match listener.accept().await {
-                Ok((hook, _)) => drop(tokio::spawn(self.clone().serve_request(hook))),
+                Ok((hook, _)) => drop(tasks::spawn(self.clone().serve_request(hook))),
                 Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
             }
         }
@@ -204,7 +205,7 @@ impl IncompleteImage {
     async fn fetch_parts(self: &Arc<Self>, parts: Vec<u64>) -> Result<()> {
         let this = self.clone();
         let fetch = move || this.fetch(parts.iter().map(|at| &this.tree.contents()[*at as usize]));
-        tokio::task::spawn_blocking(fetch).await?
+        tasks::spawn_blocking(fetch).await?
     }
 
     /// Fetches those of `contents` that this host lacks. Each gets its name only when it is whole.

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use tidepool_basics::tasks;
 use tidepool_fs::ChunkSink;
 use tidepool_fs::images::{TreePart, join_trees};
 use tidepool_proto::TreeId;
@@ -26,5 +27,5 @@ pub(crate) async fn join_images(
         }
         join_trees(&parts, &key, &mut sink).map_err(HostError::caused_by)
     };
-    tokio::task::spawn_blocking(join).await?
+    tasks::spawn_blocking(join).await?
 }

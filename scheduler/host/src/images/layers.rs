@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_fs::images::documents::Descriptor;
 use tidepool_fs::images::{ImageError, ImportLimits, parse_digest, store_layer};
 use tidepool_image_registry::{RegistryError, Repository, download_blob};
@@ -163,7 +164,7 @@ impl Layers {
     ) -> Result<ImageInfo> {
         let upload = self.store.upload(None, Priority::new(Urgency::Bulk));
         let (mut sink, key, digest) = (upload.sink(), self.store.key.clone(), diff_id.to_owned());
-        let stored = tokio::task::spawn_blocking(move || {
+        let stored = tasks::spawn_blocking(move || {
             store_layer(file, &digest, &key, ImportLimits::default(), &mut sink)
         });
         let stored = stored.await;

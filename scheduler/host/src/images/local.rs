@@ -12,12 +12,12 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_fs::TreeKind;
 use tidepool_fs::erofs::{ImageTree, write_metadata, write_whole};
 use tidepool_fs::restore::{RestoreOptions, restore_tree};
 use tidepool_proto::TreeId;
 use tidepool_proto::image_keys::{ImageKeys, ImageRange, derive_image_key};
-use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::ImageFetch;
@@ -131,7 +131,7 @@ impl LocalImages {
         let incomplete = slot.incomplete.lock().upgrade();
         let hook = match (incomplete, self.form()) {
             (Some(image), ImageForm::Lazy) => {
-                Some(spawn_blocking(move || image.ensure_hook()).await??)
+                Some(tasks::spawn_blocking(move || image.ensure_hook()).await??)
             }
             (Some(image), ImageForm::Shared) => {
                 image.fetch_all().await.context("fetching the image")?;
@@ -155,7 +155,7 @@ impl LocalImages {
 
     async fn open_dir(&self, tree: TreeId, form: ImageForm, slot: &Slot) -> Result<OpenImage> {
         let (builder, dir) = (self.builder.clone(), self.builder.dirs.locate(tree, form));
-        let opened = spawn_blocking(move || -> Result<_> {
+        let opened = tasks::spawn_blocking(move || -> Result<_> {
             let mut loaded = None;
             dir.unmark(Mark::Closed)?;
             if !dir.0.exists() {
@@ -191,15 +191,15 @@ impl LocalImages {
         }
         let builder = self.builder.clone();
         let loaded =
-            spawn_blocking(move || loaded.map_or_else(|| builder.load(tree), Ok)).await??;
+            tasks::spawn_blocking(move || loaded.map_or_else(|| builder.load(tree), Ok)).await??;
         let ImageBuilder { store, dirs, .. } = self.builder.clone();
         let image = IncompleteImage::new(store, dirs, dir.clone(), loaded);
         let listener = image.listen()?;
         *slot.incomplete.lock() = Arc::downgrade(&image);
         let filling = if self.is_on_demand {
-            tokio::spawn(image.serve(listener))
+            tasks::spawn(image.serve(listener))
         } else {
-            tokio::spawn(image.fill(listener))
+            tasks::spawn(image.fill(listener))
         };
         Ok(Some(AbortOnDropHandle::new(filling)))
     }
@@ -207,12 +207,12 @@ impl LocalImages {
     /// Keeps an image that was imported here, so that its contents need no fetch.
     pub(super) async fn keep_imported(&self, tree: TreeId, import: StagingDir) -> Result<()> {
         if self.is_on_demand {
-            return Ok(spawn_blocking(move || drop(import)).await?);
+            return Ok(tasks::spawn_blocking(move || drop(import)).await?);
         }
         let (slot, builder) = (self.find_slot(tree), self.builder.clone());
         let _open = slot.open.lock().await;
         *slot.last_used.lock() = Instant::now();
-        let kept = spawn_blocking(move || -> Result<()> {
+        let kept = tasks::spawn_blocking(move || -> Result<()> {
             if !builder.dirs.locate(tree, builder.form).0.exists() {
                 builder.build(tree, Some(&ImageDir(import.path().into()).rootfs()))?;
             }
@@ -287,16 +287,16 @@ impl LocalImages {
             *open = None;
             *slot.incomplete.lock() = Weak::new();
             let dirs = self.builder.dirs.clone();
-            let withdrawn = spawn_blocking(move || dirs.withdraw(&dir)).await??;
+            let withdrawn = tasks::spawn_blocking(move || dirs.withdraw(&dir)).await??;
             self.keys.lock().remove(derive_image_key(tree));
             drop(open);
-            spawn_blocking(move || drop(withdrawn)).await?;
+            tasks::spawn_blocking(move || drop(withdrawn)).await?;
             tracing::info!(image = %tree, "evicted an unused image");
             has_evicted = true;
         }
         if has_evicted {
             let dirs = self.builder.dirs.clone();
-            spawn_blocking(move || dirs.sweep_pool()).await??;
+            tasks::spawn_blocking(move || dirs.sweep_pool()).await??;
         }
         Ok(())
     }

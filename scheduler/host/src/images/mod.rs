@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use futures::StreamExt;
+use tidepool_basics::tasks;
 use tidepool_fs::TreeKind;
 use tidepool_fs::images::{self as import, ImportLimits, ImportOptions, Imported};
 use tidepool_image_registry::{RegistryError, RegistrySettings};
@@ -310,7 +311,7 @@ impl Images {
             platform: request.platform.clone(),
             limits: ImportLimits::default(),
         };
-        let imported = tokio::task::spawn_blocking(move || {
+        let imported = tasks::spawn_blocking(move || {
             let mut progress = |stage: &str, done, total| report.progress(stage, done, total);
             import::import_with(&source, &root, &key, &options, &mut sink, &mut progress)
         });

@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use futures::future::try_join_all;
+use tidepool_basics::tasks;
 use tidepool_fs::images::documents::{
     Configuration, Descriptor, Document, MAX_DOCUMENT_BYTES, MAX_NESTING, Platform, choose_platform,
 };
@@ -244,7 +245,7 @@ impl Puller {
         let (mut source, mut sink) = (self.store.fetcher(), upload.sink());
         let trees = Vec::from_iter(layers.iter().map(|layer| layer.tree));
         let key = self.store.key.clone();
-        let stacked = tokio::task::spawn_blocking(move || {
+        let stacked = tasks::spawn_blocking(move || {
             let limits = ImportLimits::default();
             stack_layers(&trees, &key, limits, &mut source, &mut sink)
         });

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::Value;
+use tidepool_basics::tasks;
 use tidepool_proto::api::EvacuateHost;
 use tidepool_proto::hosts::HostState;
 use tokio_util::task::AbortOnDropHandle;
@@ -70,7 +71,7 @@ impl KubernetesNode {
             name: host.config.choose_host_name(),
             failure: Mutex::default(),
         });
-        tokio::spawn(node.clone().run());
+        tasks::spawn(node.clone().run());
         Ok(Some(node))
     }
 
@@ -120,7 +121,7 @@ impl KubernetesNode {
         } else if evacuation.is_none() {
             std::fs::write(&marker, "").context("noting a cordon")?;
             self.change_state(HostState::Draining, "cordoned").await?;
-            let task = tokio::spawn(keep_evacuating(self.host.clone()));
+            let task = tasks::spawn(keep_evacuating(self.host.clone()));
             *evacuation = Some(AbortOnDropHandle::new(task));
         }
         Ok(())

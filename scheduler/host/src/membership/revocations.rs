@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
+use tidepool_basics::tasks;
 use tidepool_proto::certificates::Serial;
 use tidepool_store_client::Client;
 
@@ -22,7 +23,7 @@ impl Revocations {
         let revocations = Arc::new(Self::default());
         revocations.fetch_new(&store).await?;
         let followed = revocations.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             loop {
                 tokio::time::sleep(INTERVAL).await;
                 if let Err(e) = followed.fetch_new(&store).await {

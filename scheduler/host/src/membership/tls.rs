@@ -13,6 +13,7 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use tidepool_basics::tasks;
 use tidepool_proto::{DomainId, ErrorKind};
 use tidepool_store_client::certificate::CertificateFacts;
 use tidepool_store_node::Role;
@@ -57,7 +58,7 @@ impl TlsListener {
         let addr = listener.local_addr().context("reading the API's address")?;
         let listener = TcpListener::from_std(listener).context("listening for hosts")?;
         let (sender, accepted) = mpsc::channel(MAX_HANDSHAKES);
-        tokio::spawn(accept_all(listener, Arc::new(admission), sender));
+        tasks::spawn(accept_all(listener, Arc::new(admission), sender));
         Ok(Self { accepted, addr })
     }
 }
@@ -94,7 +95,7 @@ async fn accept_all(
             }
         };
         let (admission, accepted) = (admission.clone(), accepted.clone());
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             // Lines of output are small and wanted at once.
             let _ = stream.set_nodelay(true);
             let admitted = tokio::time::timeout(HANDSHAKE_TIME, admit(&admission, stream, addr));

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use tidepool_basics::tasks;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::*;
 use tidepool_proto::exec_output::OutputRelay;
@@ -145,7 +146,7 @@ pub(crate) async fn send_input(
     }
     if input.checkpoint {
         // In a task: a client that leaves must not cut the checkpoint short.
-        tokio::spawn(save_input(host, sandbox, copy, key.to_owned())).await??;
+        tasks::spawn(save_input(host, sandbox, copy, key.to_owned())).await??;
     }
     Ok(())
 }

@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use similar::{Algorithm, capture_diff_slices_deadline, group_diff_ops};
+use tidepool_basics::tasks;
 use tidepool_fs::{ChunkSource, SourceError, load_content, load_node, load_root};
 use tidepool_proto::CheckpointId;
 use tidepool_proto::api::changes::*;
@@ -36,7 +37,7 @@ pub(crate) async fn list_changed_paths(
     let skip = range.skip.unwrap_or(0) as usize;
     let limit = range.limit.unwrap_or(DEFAULT_PATHS).min(MAX_PAGE) as usize;
     let mut source = host.store.fetcher();
-    let listed = tokio::task::spawn_blocking(move || {
+    let listed = tasks::spawn_blocking(move || {
         let before = load_visible_root(&mut source, &before)?;
         let after = load_visible_root(&mut source, &after)?;
         list_changes(before, after, skip, limit + 1, |blob| {
@@ -63,7 +64,7 @@ pub(crate) async fn list_changed_lines(
 ) -> Result<LinePage> {
     let [(_, before), (_, after)] = resolve_both(host, which, &range.from, &range.to).await?;
     let mut source = host.store.fetcher();
-    tokio::task::spawn_blocking(move || compare_file(&mut source, &before, &after, &range)).await?
+    tasks::spawn_blocking(move || compare_file(&mut source, &before, &after, &range)).await?
 }
 
 async fn resolve_both(

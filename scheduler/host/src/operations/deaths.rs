@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use tidepool_basics::tasks;
 use tidepool_proto::api::*;
 use tidepool_proto::{ErrorKind, SandboxId};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
@@ -28,7 +29,7 @@ pub(crate) async fn handle_deaths(host: Arc<Host>, mut deaths: UnboundedReceiver
             continue;
         };
         let host = host.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let mut state = sandbox.lock_turn_state().await;
             handle_death(&host, &sandbox, &mut state).await;
         });

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_proto::api::SandboxState;
 use tokio_util::sync::CancellationToken;
 
@@ -108,8 +109,7 @@ async fn park_sandbox(
     state: &mut TurnState,
 ) -> Result<()> {
     let (room, id) = (host.room.clone(), sandbox.id);
-    let sizes =
-        tokio::task::spawn_blocking(move || room.measure_each(|other| *other == id)).await?;
+    let sizes = tasks::spawn_blocking(move || room.measure_each(|other| *other == id)).await?;
     (membership.moves).note_eviction(id, sizes.into_values().sum());
     host.launcher.tear_down(sandbox, state).await?;
     membership.request_renewal();

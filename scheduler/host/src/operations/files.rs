@@ -8,6 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt;
 use serde::de::DeserializeOwned;
+use tidepool_basics::tasks;
 use tidepool_proto::api::files::*;
 use tidepool_proto::api::{ExecEvent, ExecRequest};
 use tidepool_proto::turn::ExitStatus;
@@ -207,7 +208,7 @@ impl Files {
 
     async fn run_change(&self, request: ExecRequest) -> FileResult<Option<FileInfo>> {
         let (tx, mut events) = mpsc::channel(QUEUED_EVENTS);
-        tokio::spawn(run_exec(
+        tasks::spawn(run_exec(
             self.host.clone(),
             self.sandbox.clone(),
             request,

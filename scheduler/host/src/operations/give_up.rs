@@ -7,6 +7,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_egress::PATIENCE;
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::api::events::INTERRUPTED;
@@ -150,7 +151,7 @@ pub(crate) async fn keep_instance(host: &Host, sandbox: &Sandbox, state: &mut Tu
 pub(crate) async fn thaw_instance(host: &Host, sandbox: &Sandbox, instance: Arc<dyn Instance>) {
     let context: Arc<HostContext> = (**host).clone();
     let (dir, name) = (sandbox.dir.0.clone(), sandbox.record.name.clone());
-    let thaw = tokio::spawn(async move {
+    let thaw = tasks::spawn(async move {
         while instance.is_alive() {
             let Ok(_freezer) = context.lock_freezer(&dir).await else {
                 tokio::time::sleep(THAW_RETRY).await;

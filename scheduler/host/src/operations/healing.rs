@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::SandboxState;
 
@@ -34,7 +35,7 @@ impl Healer {
                 continue;
             }
             let (host, under_way, began) = (host.clone(), self.0.clone(), Instant::now());
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 if let Err(e) = heal_sandbox(&host, &sandbox).await {
                     let name = &sandbox.record.name;
                     tracing::warn!(sandbox = %name, error = %e, "cannot take a whole checkpoint");

@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use tidepool_basics::tasks;
 use tidepool_fs::restore::{RestoreError, fetch_contents};
 use tidepool_fs::{ChunkSpool, IndexNodes, SourceError, load_node, load_root};
 use tidepool_proto::api::*;
@@ -191,7 +192,7 @@ impl SandboxMerge {
             let found = trees.compare(&ours, &IndexNodes::new([]))?;
             Ok::<_, SourceError>((found, trees))
         };
-        let compared = tokio::task::spawn_blocking(compare).await?;
+        let compared = tasks::spawn_blocking(compare).await?;
         compared.map_err(|e| source_error(&e))
     }
 
@@ -207,7 +208,7 @@ impl SandboxMerge {
             let needed = fetch_contents(&found.edits, &mut trees.chunks)?;
             Ok::<_, RestoreError>((needed, trees))
         };
-        let fetched = tokio::task::spawn_blocking(fetch).await?;
+        let fetched = tasks::spawn_blocking(fetch).await?;
         let (needed, trees) = fetched.map_err(|e| restore_error(&e))?;
         if needed > room {
             return Err(HostError::new(
@@ -244,7 +245,7 @@ impl SandboxMerge {
             let found = trees.compare(&index.root_node(), &IndexNodes::new([&index]));
             Ok::<_, HostError>((found.map_err(|e| source_error(&e))?, trees))
         };
-        let (found, trees) = tokio::task::spawn_blocking(compare).await??;
+        let (found, trees) = tasks::spawn_blocking(compare).await??;
         if !self.is_ready(&found) {
             return Ok(found);
         }

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::{Epoch, SandboxId};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
@@ -119,7 +120,7 @@ pub(crate) async fn bring_back_sandboxes(host: &Arc<Host>) {
     for sandbox in host.sandboxes.list() {
         let (host, starts) = (host.clone(), starts.clone());
         let (is_locked, locked) = oneshot::channel::<()>();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             if let Err(e) = bring_back(&host, &sandbox, &starts, is_locked).await {
                 let name = &sandbox.record.name;
                 tracing::error!(sandbox = %name, error = %e, "cannot restore after a reboot");

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rand::seq::IteratorRandom;
+use tidepool_basics::tasks;
 use tidepool_proto::api::RestoreRequest;
 use tidepool_proto::hosts::Host as HostRecord;
 use tidepool_proto::placement::Demand;
@@ -97,7 +98,7 @@ pub(crate) async fn use_sandbox(host: &Arc<Host>, sandbox: &Arc<Sandbox>) -> Res
     let using = sandbox.sleep.begin_use().await;
     if sandbox.sleep.since_ms().is_some() {
         // In a task: a client that goes away must not leave half a restore.
-        tokio::spawn(wake_sandbox(host.clone(), sandbox.clone())).await??;
+        tasks::spawn(wake_sandbox(host.clone(), sandbox.clone())).await??;
     }
     Ok(using)
 }

@@ -3,6 +3,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use tidepool_basics::tasks;
 use tidepool_fs::{ChunkSource, walk_chunks};
 use tidepool_proto::TreeId;
 use tidepool_proto::manifest::Manifest;
@@ -52,7 +53,7 @@ pub(crate) async fn reveal_damage(store: &Store, manifest: &Manifest) -> Result<
             }
         }
     };
-    Ok(tokio::task::spawn_blocking(read).await?)
+    Ok(tasks::spawn_blocking(read).await?)
 }
 
 async fn verify_tree(store: &Store, tree: TreeId, batch_chunks: usize) -> Result<u64> {
@@ -62,7 +63,7 @@ async fn verify_tree(store: &Store, tree: TreeId, batch_chunks: usize) -> Result
         let names = Vec::from_iter(walk_chunks(&mut source, tree)?);
         (names.chunks(batch_chunks)).try_for_each(|batch| source.get(batch).map(drop))
     };
-    let read = tokio::task::spawn_blocking(read).await?;
+    let read = tasks::spawn_blocking(read).await?;
     read.map_err(|e| source_error(&e))?;
     Ok(fetched.load(Relaxed))
 }

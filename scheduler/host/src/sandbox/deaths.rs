@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use tidepool_basics::tasks;
 use tidepool_proto::SandboxId;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::AbortHandle;
@@ -20,7 +21,7 @@ impl DeathWatch {
         instance: Arc<dyn Instance>,
         deaths: UnboundedSender<SandboxId>,
     ) -> Self {
-        let task = tokio::spawn(async move {
+        let task = tasks::spawn(async move {
             instance.wait_for_end().await;
             let _ = deaths.send(id);
         });

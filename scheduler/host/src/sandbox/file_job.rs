@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_proto::api::files::{FILE_TOOL, FileError};
 use tidepool_proto::{ErrorKind, ErrorReason};
 use tidepool_runtime::{
@@ -146,7 +147,7 @@ impl FileJob {
 impl Drop for FileJob {
     fn drop(&mut self) {
         self.tools.0.lock().remove(&self.id);
-        tokio::spawn(discard_job(self.copy.init.clone(), self.id.clone()));
+        tasks::spawn(discard_job(self.copy.init.clone(), self.id.clone()));
     }
 }
 

@@ -20,7 +20,7 @@ pub(crate) async fn return_freed_memory() {
         if read_resident_bytes() > needed + SLACK {
             // SAFETY: it takes no pointers, and may run beside any other use of the heap.
             let trim = || unsafe { libc::malloc_trim(0) };
-            let _ = tokio::task::spawn_blocking(trim).await;
+            let _ = tidepool_basics::tasks::spawn_blocking(trim).await;
             needed = read_resident_bytes();
         }
     }

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_proto::{ChunkName, DomainKey, GcRound, SessionId};
 use tidepool_store_client::Client;
 use tokio::sync::mpsc;
@@ -148,7 +149,7 @@ impl BatchSender {
         let mut stored = 0;
         if !batch.is_empty() {
             let key = self.key.clone();
-            let bodies = tokio::task::spawn_blocking(move || batch.encode(&key)).await?;
+            let bodies = tasks::spawn_blocking(move || batch.encode(&key)).await?;
             sent.bytes = bodies.iter().map(|(_, body)| body.len() as u64).sum();
             sent.chunks = bodies.len() as u64;
             if let Some(share) = &mut *self.share.lock() {

@@ -1,5 +1,6 @@
 //! Tells a command that its key is new, and reads the keys of earlier instances for that purpose.
 
+use tidepool_basics::tasks;
 use tidepool_proto::{Epoch, SandboxId, TurnNo};
 
 use crate::error::Result;
@@ -22,7 +23,7 @@ impl Store {
         };
         if keys.lock().count_command(newest) {
             let (store, keys) = (self.clone(), keys.clone());
-            tokio::spawn(async move { store.read_earlier_keys(id, &keys).await });
+            tasks::spawn(async move { store.read_earlier_keys(id, &keys).await });
         }
         keys.lock().rules_out(epoch, key)
     }

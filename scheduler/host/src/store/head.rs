@@ -1,6 +1,7 @@
 //! Reads a sandbox's record together with its newest turn and checkpoint, for restores and for
 //! descriptions of stopped sandboxes.
 
+use tidepool_basics::tasks;
 use tidepool_fs::ChunkSource;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::TurnRecord;
@@ -69,7 +70,7 @@ impl Store {
         let mut roots = vec![ChunkName(manifest.upper.0)];
         roots.extend(manifest.processes.as_ref().map(|p| ChunkName(p.tree.0)));
         let mut source = self.fetcher();
-        let _ = tokio::task::spawn_blocking(move || source.get(&roots)).await;
+        let _ = tasks::spawn_blocking(move || source.get(&roots)).await;
     }
 
     /// The sealed turn decides which checkpoint counts, since a store node cannot forge the turn.

@@ -4,6 +4,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_proto::{ChunkName, SessionId};
 use tidepool_store_client::Client;
 use tokio::task::AbortHandle;
@@ -36,7 +37,7 @@ impl Heartbeat {
     pub(super) fn start(client: Client, session: SessionId) -> Self {
         let names = SampleNames::default();
         let sample = names.clone();
-        let task = tokio::spawn(async move {
+        let task = tasks::spawn(async move {
             loop {
                 tokio::time::sleep(INTERVAL).await;
                 if let Some(names) = sample.0.get() {

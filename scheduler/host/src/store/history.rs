@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
+use tidepool_basics::tasks;
 use tidepool_fs::restore::{RestoreError, RestoreOptions};
 use tidepool_fs::{TreeKind, load_node, load_root};
 use tidepool_proto::manifest::Manifest;
@@ -130,7 +131,7 @@ impl Store {
         limit: usize,
     ) -> Result<TreeDiff> {
         let mut source = self.fetcher();
-        let found = tokio::task::spawn_blocking(move || {
+        let found = tasks::spawn_blocking(move || {
             let (a, b) = (
                 load_root(&mut source, before)?,
                 load_root(&mut source, after)?,
@@ -155,7 +156,7 @@ impl Store {
             kind,
             ..RestoreOptions::default()
         };
-        tokio::task::spawn_blocking(move || {
+        tasks::spawn_blocking(move || {
             tidepool_fs::restore::restore_tree(tree, &dest, &mut source, options)
         })
         .await?

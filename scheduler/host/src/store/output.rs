@@ -15,6 +15,7 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use tidepool_basics::tasks;
 use tidepool_fs::ChunkSink;
 use tidepool_proto::api::{ExecEvent, OutputStream};
 use tidepool_proto::recipe::BlobRef;
@@ -64,7 +65,7 @@ impl CommandOutput {
         mut sink: impl ChunkSink + Send + 'static,
     ) -> Result<ExecResult> {
         let key = key.clone();
-        tokio::task::spawn_blocking(move || {
+        tasks::spawn_blocking(move || {
             Ok(ExecResult {
                 status: self.status,
                 truncated: self.truncated(),
@@ -215,7 +216,7 @@ fn offer_chunk(key: &DomainKey, sink: &mut impl ChunkSink, chunk: &[u8]) -> Resu
 /// Offers output that is in memory to the upload.
 pub(crate) async fn store_bytes(key: &DomainKey, upload: &Upload, bytes: Bytes) -> Result<Output> {
     let (key, mut sink) = (key.clone(), upload.sink());
-    tokio::task::spawn_blocking(move || {
+    tasks::spawn_blocking(move || {
         let offer = |chunk| offer_chunk(&key, &mut sink, chunk);
         Ok(Output::Stored(BlobRef {
             len: bytes.len() as u64,

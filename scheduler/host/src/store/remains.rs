@@ -1,5 +1,6 @@
 //! Stores the remains of a file tree that lacks chunks, for `operations/salvage.rs`.
 
+use tidepool_basics::tasks;
 use tidepool_fs::salvage::{LossySource, Remains};
 use tidepool_fs::{ChunkSource, SourceError};
 use tidepool_proto::api::LostPath;
@@ -34,7 +35,7 @@ impl Store {
             let (tree, bytes) = stored.map_err(HostError::caused_by)?;
             Ok(SalvagedTree { tree, bytes, lost })
         };
-        tokio::task::spawn_blocking(salvage).await?
+        tasks::spawn_blocking(salvage).await?
     }
 }
 

@@ -16,6 +16,7 @@ use std::sync::{Arc, LazyLock};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_fs::{ChunkSink, ChunkSource, SinkError, SourceError};
 use tidepool_proto::{ChunkName, DomainId, DomainKey, ErrorKind, FormatError, GcRound, SessionId};
 use tidepool_store_client::Client;
@@ -91,7 +92,7 @@ impl Store {
             share: Mutex::new(share),
             new_bytes: AtomicU64::new(0),
         };
-        let task = tokio::spawn(
+        let task = tasks::spawn(
             sender
                 .send_all(rx)
                 .instrument(tracing::debug_span!("upload")),
@@ -124,7 +125,7 @@ impl Store {
     pub(crate) fn end_session(&self, session: Option<SessionId>) {
         if let Some(session) = session {
             let client = self.client.clone();
-            tokio::spawn(async move { client.end_session(session).await });
+            tasks::spawn(async move { client.end_session(session).await });
         }
     }
 
@@ -248,7 +249,7 @@ impl Upload {
         drop(self.tx);
         let mut sent = self.task.await?.inspect_err(|_| {
             // A collection that is to free space for another attempt must not wait for this one.
-            tokio::spawn(async move { self.client.end_session(self.session).await });
+            tasks::spawn(async move { self.client.end_session(self.session).await });
         })?;
         if !self.offered.lock().names.is_empty() {
             return Err(HostError::failed(

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tidepool_basics::tasks;
 use tidepool_proto::api::teams::{CreateToken, TokenInfo};
 use tidepool_proto::ids::valid_label;
 use tidepool_proto::teams::{TOKEN_ROWS, Token, digest_authority};
@@ -78,7 +79,7 @@ impl Tokens {
             rows: CachedRows::new(store, TOKEN_ROWS),
             watched: Mutex::default(),
         });
-        tokio::spawn(tokens.clone().keep_watching());
+        tasks::spawn(tokens.clone().keep_watching());
         tokens
     }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_scheduler_core::engine::Urgency;
 use tidepool_scheduler_core::turn::Occasion;
@@ -28,7 +29,7 @@ pub(crate) fn begin_idle_checkpoints(host: &Arc<HostContext>, sandbox: &Arc<Sand
     let ended = CancellationToken::new();
     if !host.config.checkpoint_idle_after.is_zero() {
         let (host, sandbox) = (host.clone(), sandbox.clone());
-        tokio::spawn(repeat_checkpoints(host, sandbox, ended.clone()));
+        tasks::spawn(repeat_checkpoints(host, sandbox, ended.clone()));
     }
     ended.drop_guard()
 }

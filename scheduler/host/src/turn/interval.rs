@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_scheduler_core::engine::{Urgency, choose_interval};
 use tidepool_scheduler_core::turn::Occasion;
 use tokio::time::Instant;
@@ -26,7 +27,7 @@ pub(crate) fn begin_checkpoints(
 ) -> DropGuard {
     let ended = CancellationToken::new();
     if every != Some(Duration::ZERO) {
-        tokio::spawn(repeat_checkpoints(
+        tasks::spawn(repeat_checkpoints(
             host.clone(),
             sandbox.clone(),
             every,

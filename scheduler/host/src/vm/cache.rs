@@ -9,6 +9,7 @@ use std::{fs, io};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tidepool_basics::tasks;
 
 use crate::clock::now_ms;
 use crate::disks::Disks;
@@ -43,7 +44,7 @@ impl FileCache {
             dir: top.join(edition),
             locks: KeyedLocks::default(),
         });
-        tokio::spawn(keep_evicting(Arc::downgrade(&cache), keep, disks.clone()));
+        tasks::spawn(keep_evicting(Arc::downgrade(&cache), keep, disks.clone()));
         Ok(cache)
     }
 

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tidepool_basics::tasks;
 use tidepool_guest::messages::{Request, Wake};
 use tidepool_runtime::INIT_PORT;
 use tidepool_runtime::vm::{Monitor, Shape, Vm};
@@ -72,7 +73,7 @@ impl Guest {
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (this, span) = (self.clone(), tracing::Span::current());
-        tokio::task::spawn_blocking(move || span.in_scope(|| work(&this))).await?
+        tasks::spawn_blocking(move || span.in_scope(|| work(&this))).await?
     }
 
     /// The same for requests, which users can send in any number.

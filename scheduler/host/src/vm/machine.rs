@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
+use tidepool_basics::tasks;
 use tidepool_fs::dump_tree::DumpTree;
 use tidepool_fs::page_files::{Patch, copy_ranges, pack_patches, store_files};
 use tidepool_guest::messages::{Request, Serial};
@@ -18,7 +19,6 @@ use tidepool_proto::{ChunkName, ErrorKind, TreeId};
 use tidepool_runtime::vm::{CpuModel, GuestMemory, Shape};
 use tidepool_scheduler_core::pages::{PAGE, PageIndex};
 use tidepool_scheduler_core::slicing::SlicedRecipe;
-use tokio::task::spawn_blocking;
 
 use crate::error::{Context, HostError, Obstacle, Result};
 use crate::store::transfer::Upload;
@@ -120,7 +120,8 @@ impl StoredPages {
             return None;
         }
         let source = host.store.fetcher();
-        let read = spawn_blocking(move || DumpTree::load(machine, source)?.read_recipes(|_| true));
+        let read =
+            tasks::spawn_blocking(move || DumpTree::load(machine, source)?.read_recipes(|_| true));
         match read.await.ok()? {
             Ok(mut all) => Some(Self::of_restore(all.remove(MEMORY)?, all.remove(DISK)?)),
             Err(error) => {
@@ -283,9 +284,10 @@ impl Snapshot {
             let (files, key, mut sink) =
                 (self.files.clone(), host.store.key.clone(), upload.sink());
             let recipes;
-            (recipes, index) =
-                spawn_blocking(move || (pack_patches(&*files, &key, &mut index, &mut sink), index))
-                    .await?;
+            (recipes, index) = tasks::spawn_blocking(move || {
+                (pack_patches(&*files, &key, &mut index, &mut sink), index)
+            })
+            .await?;
             let mut recipes = recipes.context("packing the pages of the microVM")?;
             let missing = pin_packs(upload, &Vec::from_iter(&recipes)).await?;
             if !missing.is_empty() {
@@ -302,7 +304,7 @@ impl Snapshot {
                 .into_iter()
                 .zip(recipes.clone());
             let (key, mut sink) = (host.store.key.clone(), upload.sink());
-            let tree = spawn_blocking(move || store_files(files, &key, &mut sink)).await?;
+            let tree = tasks::spawn_blocking(move || store_files(files, &key, &mut sink)).await?;
             let (memory, disk) = (recipes.remove(0), recipes.remove(0));
             return Ok((
                 tree.context("storing the microVM")?,

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use tidepool_basics::tasks;
 use tidepool_fs::TreeIndex;
 use tidepool_fs::dump_tree::DumpTree;
 use tidepool_fs::erofs::{ImageTree, write_whole};
@@ -14,7 +15,6 @@ use tidepool_proto::recipe::Recipe;
 use tidepool_proto::{ErrorKind, SandboxId, TreeId};
 use tidepool_runtime::SandboxSpec;
 use tidepool_runtime::vm::{Accelerator, CpuModel, Shape, find_kvm_defect};
-use tokio::task::spawn_blocking;
 
 use crate::backend::{Launch, offer_files_only, offer_salvage};
 use crate::disks::computed::DiskOrder;
@@ -104,7 +104,7 @@ impl StagedVm {
             create_file(&this.files().join(DISK), this.shape.disk_bytes)?,
             launch.spec.disk_bytes,
         );
-        spawn_blocking(move || write_empty_disk(&disk, limit.unwrap_or_default())).await??;
+        tasks::spawn_blocking(move || write_empty_disk(&disk, limit.unwrap_or_default())).await??;
         this.add_template(launch.image, report).await?;
         Ok(this)
     }
@@ -141,7 +141,7 @@ impl StagedVm {
             host.disks.clone(),
         );
         let computed =
-            spawn_blocking(move || disks.computed.write_unmounted(&order, &disk)).await?;
+            tasks::spawn_blocking(move || disks.computed.write_unmounted(&order, &disk)).await?;
         let (index, fetched_bytes) = computed.map_err(offer_salvage).context("restoring files")?;
         (this.contents, this.fetched_bytes) = (Contents::Files(Some(index.into())), fetched_bytes);
         this.add_template(manifest.image, report).await?;
@@ -152,7 +152,7 @@ impl StagedVm {
         let host = self.host.clone();
         let write = |new: PathBuf| async move {
             report.progress("fetching the image", 0, None);
-            spawn_blocking(move || write_image(&host, image, &new))
+            tasks::spawn_blocking(move || write_image(&host, image, &new))
                 .await?
                 .context("fetching the image")
         };
@@ -199,7 +199,7 @@ impl StagedVm {
     ) -> Result<()> {
         let (host, tree, upper) = (self.host.clone(), machine.tree, manifest.upper);
         let (description, memory, disk) =
-            spawn_blocking(move || open_machine(&host, tree, upper)).await??;
+            tasks::spawn_blocking(move || open_machine(&host, tree, upper)).await??;
         check_cpu(&self.host, description.shape.cpu_model).await?;
         let _space = self
             .host
@@ -229,7 +229,7 @@ impl StagedVm {
             disk,
         };
         // The trial may need a boot, for which a failover does not wait.
-        drop(self.prepare_trial(manifest.image)?.map(tokio::spawn));
+        drop(self.prepare_trial(manifest.image)?.map(tasks::spawn));
         Ok(())
     }
 }
@@ -322,7 +322,7 @@ async fn fetch_files(
             .keep_only(names)
             .restore(&key, &dir)
     };
-    spawn_blocking(restore)
+    tasks::spawn_blocking(restore)
         .await?
         .map_err(|e| restore_error(&e))?;
     Ok(fetched.load(Relaxed))

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tidepool_basics::tasks;
 use tidepool_fs::TreeIndex;
 use tidepool_fs::guest_tree::list_node_chunks;
 use tidepool_guest::messages::{Request, Serial, Start};
@@ -195,7 +196,7 @@ fn hand_over(
     known: Known,
     pages: Option<StoredPages>,
 ) -> Started {
-    tokio::spawn(look_after(host.clone(), guest.clone()));
+    tasks::spawn(look_after(host.clone(), guest.clone()));
     let dialed = guest.clone();
     let dial = move || {
         let guest = dialed.clone();

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tidepool_basics::tasks;
 use tidepool_proto::TreeId;
 use tidepool_proto::api::Isolation;
 use tidepool_runtime::signs_of_life::is_alive;
@@ -80,7 +81,7 @@ pub(super) async fn with_scratch_guest<T: Send + 'static>(
         vms.resources().destroy(&name).await?;
         result
     };
-    tokio::spawn(run).await?
+    tasks::spawn(run).await?
 }
 
 async fn make_template(
@@ -97,7 +98,7 @@ async fn make_template(
     create_file(&scratch.path().join(MEMORY), shape.memory_bytes)?;
     let (initrd, own) = (scratch.path().join("initrd"), host.clone());
     let file = create_file(&initrd, 0)?;
-    tokio::task::spawn_blocking(move || write_initrd(&own, file))
+    tasks::spawn_blocking(move || write_initrd(&own, file))
         .await?
         .context("making an initrd")?;
     let order = VmOrder {

@@ -1,5 +1,6 @@
 //! Runs the blocking work of `tidepool_fs::subtree` on the store's chunks.
 
+use tidepool_basics::tasks;
 use tidepool_fs::ChunkSource;
 use tidepool_fs::subtree::{SubtreeError, TreeAccess};
 use tidepool_proto::GcRound;
@@ -60,7 +61,7 @@ pub(crate) async fn read_trees<T: Send + 'static>(
     read: impl FnOnce(&mut dyn ChunkSource) -> Result<T, SubtreeError> + Send + 'static,
 ) -> Result<T> {
     let mut source = store.fetcher();
-    Ok(tokio::task::spawn_blocking(move || read(&mut source)).await??)
+    Ok(tasks::spawn_blocking(move || read(&mut source)).await??)
 }
 
 /// Returns once the chunks that `edit` has made are durable.
@@ -70,7 +71,7 @@ pub(crate) async fn edit_trees<T: Send + 'static>(
 ) -> Result<(T, Pinned)> {
     let upload = store.upload(None, Priority::new(Urgency::Waiting));
     let (key, mut source, mut sink) = (store.key.clone(), store.fetcher(), upload.sink());
-    let edited = tokio::task::spawn_blocking(move || {
+    let edited = tasks::spawn_blocking(move || {
         edit(&mut TreeAccess {
             key: &key,
             source: &mut source,

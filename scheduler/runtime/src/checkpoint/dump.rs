@@ -1,5 +1,7 @@
 //! Dumps the processes of a frozen sandbox with CRIU, for [`crate::Containers::checkpoint`].
 
+use tidepool_basics::tasks;
+
 use super::criu::external_mounts::ContainerMounts;
 use super::criu::freezer::CriuFreezer;
 use super::criu::log::{CriuFailure, DumpObstacle, read_obstacle};
@@ -265,7 +267,7 @@ fn ask_worker(
     };
     worker.run(Operation::Dump, options, watch, notify)?;
     // The sandbox need not wait for the worker's end.
-    tokio::task::spawn_blocking(move || drop(worker));
+    tasks::spawn_blocking(move || drop(worker));
     Ok(())
 }
 

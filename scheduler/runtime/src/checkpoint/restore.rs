@@ -1,5 +1,7 @@
 //! Restores processes from their images with CRIU, for [`crate::Containers::restore`].
 
+use tidepool_basics::tasks;
+
 use super::criu::direct_restore::DirectRestore;
 use super::criu::target::{CriuTarget, explain_command};
 use super::criu::tmpfs_lists;
@@ -70,7 +72,7 @@ pub(crate) async fn restore_processes(
     let complete = move || Ok(completion.run(&target, init_pid));
     let (completed, _) = tokio::join!(
         blocking(move || run_on_own_thread(complete).map_err(fail_restore)?),
-        tokio::task::spawn_blocking(move || drop(images)),
+        tasks::spawn_blocking(move || drop(images)),
     );
     completed.map(|()| init_pid)
 }

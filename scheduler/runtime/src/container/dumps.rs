@@ -1,5 +1,7 @@
 //! The methods of [`Containers`] that dump the processes of a sandbox.
 
+use tidepool_basics::tasks;
+
 use super::containers::Containers;
 use crate::checkpoint::{self, DumpedPages, Reuse};
 use crate::config::SandboxName;
@@ -90,9 +92,9 @@ impl Containers {
             Ok(None) => {}
             Ok(pid) => {
                 let (workers, name) = (self.waiting_workers.clone(), name.clone());
-                tokio::spawn(async move {
+                tasks::spawn(async move {
                     tokio::time::sleep(WORKER_WAIT_TIME).await;
-                    tokio::task::spawn_blocking(move || workers.end(&name, pid));
+                    tasks::spawn_blocking(move || workers.end(&name, pid));
                 });
             }
             Err(error) => tracing::debug!(sandbox = %name, %error, "cannot start CRIU ahead"),

@@ -6,6 +6,7 @@ use super::connection::{Address, EventReader, RequestWriter, init_error, send_si
 use crate::error::Result;
 use bytes::Bytes;
 use std::sync::Arc;
+use tidepool_basics::tasks;
 use tidepool_init::MAX_DATA;
 use tidepool_init::message::{Event, ExitStatus, Request, SignalScope};
 use tokio::sync::{Mutex, mpsc};
@@ -196,7 +197,7 @@ pub(super) fn follow_events(
 ) -> mpsc::Receiver<JobEvent> {
     let (sender, receiver) = mpsc::channel(EVENTS_AHEAD);
     let input = control.input.clone();
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         loop {
             let received = tokio::select! {
                 received = events.receive() => received,

@@ -22,6 +22,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
+use tidepool_basics::tasks;
 use tokio::sync::Mutex as AsyncMutex;
 
 /// How often the task looks for the kernel's notices of changes.
@@ -109,7 +110,7 @@ impl Networks {
             }
         }
         this.repair_and_report().await;
-        tokio::spawn(keep_repairing(Arc::downgrade(&this)));
+        tasks::spawn(keep_repairing(Arc::downgrade(&this)));
         Ok(this)
     }
 

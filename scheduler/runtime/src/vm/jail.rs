@@ -23,6 +23,7 @@ use std::os::unix::net::UnixListener;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use tidepool_basics::tasks;
 
 // Further names in the jail's root.
 pub(super) const DEVICES: &str = "devices";
@@ -167,7 +168,7 @@ impl Jail<'_> {
         let mut child = unsafe { command.pre_exec(confine) }.spawn()?;
         let pid = child.id();
         // An earlier wait would take the stops of ptrace away from its tracer.
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             wait_for_end(pid).await;
             let _ = child.try_wait();
         });

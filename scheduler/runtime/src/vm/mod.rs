@@ -46,6 +46,7 @@ use std::io;
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
 use std::path::PathBuf;
+use tidepool_basics::tasks;
 
 /// A fact about a running microVM that outlives the daemon.
 #[derive(Debug, Clone, Copy)]
@@ -140,9 +141,9 @@ impl Vm {
             self.pid,
             read_namespace_cookie(self.create_socket()?.as_raw_fd()),
         );
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             wait_for_end(pid).await;
-            tokio::task::spawn_blocking(move || cookie.map(end_connections));
+            tasks::spawn_blocking(move || cookie.map(end_connections));
         });
         Ok(self)
     }

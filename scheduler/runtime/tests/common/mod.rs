@@ -392,11 +392,7 @@ pub async fn output(client: &InitClient, text: &str) -> String {
 
 /// Waits until a script succeeds.
 pub async fn eventually(client: &InitClient, text: &str) {
-    for _ in 0..400 {
-        if exec(client, text).await.status == tidepool_runtime::ExitStatus::Code(0) {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(25)).await;
-    }
-    panic!("never became true: {text}");
+    let has_succeeded =
+        async || exec(client, text).await.status == tidepool_runtime::ExitStatus::Code(0);
+    tidepool_testing::wait_until_async(text, has_succeeded).await;
 }

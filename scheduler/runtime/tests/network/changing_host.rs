@@ -5,8 +5,8 @@ use super::{ALONE, Outside, run_alone};
 use crate::common::{self, Host, eventually, output, sh};
 use std::io::Read;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 use tidepool_runtime::{LinkRange, Network, RuntimeConfig, SandboxSpec, State, check_firewall};
+use tidepool_testing::wait_until_async;
 
 /// Answers each query, by UDP and by TCP, with its own address.
 const NAME_SERVER: &str = r#"
@@ -93,16 +93,6 @@ async fn restart(host: &mut Host, run_dir: &str, link_range: LinkRange) {
     host.runtime = common::open_containers(config).await.expect("started");
 }
 
-async fn wait_until(what: &str, is_done: impl Fn() -> bool) {
-    for _ in 0..600 {
-        if is_done() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    panic!("it never happened: {what}");
-}
-
 /// The runtime has one thread here, so it repairs nothing during a call of `sh`.
 #[tokio::test]
 async fn flushed_firewall_leaves_the_host_closed_and_the_way_out_comes_back() {
@@ -123,7 +113,7 @@ async fn flushed_firewall_leaves_the_host_closed_and_the_way_out_comes_back() {
 
     let _service = std::net::TcpListener::bind("0.0.0.0:7000").expect("a service of the host");
     sh("ip addr add 203.0.113.9/32 dev lo");
-    wait_until("the router knows the new address", || {
+    wait_until_async("the router knows the new address", async || {
         sh("ip -all netns exec nft list ruleset").contains("203.0.113.9")
     })
     .await;
@@ -148,7 +138,7 @@ async fn flushed_firewall_leaves_the_host_closed_and_the_way_out_comes_back() {
     eventually(&client, CONNECT).await;
     assert_eq!(host.runtime.resources().list_network_problems(), []);
     sh("iptables-nft -I FORWARD -j REJECT");
-    wait_until("the operator's rule is reported", || {
+    wait_until_async("the operator's rule is reported", async || {
         !host.runtime.resources().list_network_problems().is_empty()
     })
     .await;

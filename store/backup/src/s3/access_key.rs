@@ -6,6 +6,7 @@ use std::sync::Arc;
 use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_outbound::read_text_file;
 use tidepool_proto::ErrorKind;
 
@@ -32,7 +33,7 @@ impl AccessKeyFile {
 
     pub(super) async fn reload(&self) -> Arc<AwsCredential> {
         let path = self.path.clone();
-        if let Ok(Ok(key)) = tokio::task::spawn_blocking(move || read_key(&path)).await {
+        if let Ok(Ok(key)) = tasks::spawn_blocking(move || read_key(&path)).await {
             *self.last.lock() = key.into();
         }
         self.last_key()

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use tidepool_basics::tasks;
 use tidepool_proto::body::{check, is_linked};
 use tidepool_proto::wire::{
     ANSWER_BYTES, MAX_SESSION_TTL_MS, array, join_names, request, response, split_bodies,
@@ -326,7 +327,7 @@ pub(super) async fn end_session(
         && let Ok(permit) = session_end_permits.clone().try_acquire_owned()
     {
         let context = context.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             for group in led_elsewhere {
                 let _ = context.propose(group, end.clone()).await;
             }

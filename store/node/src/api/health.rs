@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_proto::api::health::{
     Condition, ConditionKind, FleetHealth, HostReport, condense_conditions,
 };
@@ -104,7 +105,7 @@ impl HealthBoard {
             && let Ok(surveying) = self.surveying.clone().try_lock_owned()
         {
             let (board, client) = (self.clone(), client.clone());
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 let survey = Arc::new(survey_store(&client).await);
                 *board.survey.lock() = Some((Instant::now(), survey));
                 drop(surveying);

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quinn::Endpoint;
+use tidepool_basics::tasks;
 use tidepool_startup::address::resolve_all;
 use tidepool_store_client::{Client, ClientConfig, ClientIdentity};
 
@@ -35,7 +36,7 @@ pub async fn found_or_join(cfg: &NodeConfig, secret: &StoreSecret) -> Result<(),
     }
     // A node that has begun to join knows that a cluster exists.
     let is_new = || !data.join(JOIN_MARKER).exists();
-    tokio::spawn(answer_probes(listen(cfg, pki)?, data.join(JOIN_MARKER)));
+    tasks::spawn(answer_probes(listen(cfg, pki)?, data.join(JOIN_MARKER)));
     let (own_addr, mut last_wait) = (cfg.advertise.unwrap_or(cfg.listen), String::new());
     loop {
         let operator = pki.issue(Role::Operator, PROBING_LIFETIME)?;
@@ -77,7 +78,7 @@ async fn answer_probes(endpoint: Endpoint, join_marker: PathBuf) {
             incoming.refuse();
             continue;
         }
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let _connection = incoming.await;
             tokio::time::sleep(PAUSE).await;
         });

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::Endpoint;
+use tidepool_basics::tasks;
 use tidepool_proto::certificates::Validity;
 use tidepool_proto::wire::PEER_ALPN;
 use tidepool_store_client::certificate::CertificateFacts;
@@ -93,7 +94,7 @@ impl Renewal {
         tracing::info!("renewed this node's certificate");
         let data = self.data.clone();
         // The next start signs a new one if this one is not saved.
-        if let Ok(Err(e)) = tokio::task::spawn_blocking(move || pki.save_node(&data)).await {
+        if let Ok(Err(e)) = tasks::spawn_blocking(move || pki.save_node(&data)).await {
             tracing::warn!(error = %e, "cannot save this node's certificate");
         }
         Ok(self.read_validity()?.check_interval())

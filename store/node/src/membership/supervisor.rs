@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_proto::features::Feature;
 use tidepool_proto::hosts::{Host, HostState};
 use tidepool_proto::wire::{request, response};
@@ -121,7 +122,7 @@ fn log_change(context: &Arc<NodeContext>, fleet: &Fleet, done: op::Op) {
         op::Op::ForgetHost(c) => (c.host, "host.forgotten", "stayed lost, and is forgotten"),
         op::Op::AssignSandbox(c) => {
             let host = find_host(&c.host).map(|host| host.name.clone());
-            tokio::spawn(log_assignment(context.clone(), c, host.unwrap_or_default()));
+            tasks::spawn(log_assignment(context.clone(), c, host.unwrap_or_default()));
             return;
         }
         _ => return,

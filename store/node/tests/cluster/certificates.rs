@@ -1,24 +1,15 @@
 //! The list of issued certificates, their renewal and their revocation.
 
-use std::time::Instant;
-
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::certificates::{CertificateState, RevokeCertificate};
 use tidepool_store_client::ClientIdentity;
 use tidepool_store_client::certificate::CertificateFacts;
 use tidepool_store_client::operator::certificates::{list_certificates, revoke_certificate};
 use tidepool_store_node::{CertificateOrder, Node, Role};
+use tidepool_testing::wait_until_async;
 
-use super::{TIMEOUT, config, free_port, join};
+use super::{config, free_port, join};
 use crate::common::{DAY, connect, operator, start};
-
-async fn wait_until(what: &str, done: impl AsyncFn() -> bool) {
-    let began = Instant::now();
-    while !done().await {
-        assert!(began.elapsed() < TIMEOUT, "it never happened: {what}");
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
-}
 
 fn by_file(identity: &ClientIdentity) -> RevokeCertificate {
     RevokeCertificate {
@@ -44,7 +35,7 @@ async fn revocation_reaches_renewed_certificates_open_connections_and_other_node
     };
     let (renewable, fixed) = (issue("a-1", "a", true), issue("b-1", "b", false));
     let count = async || list_certificates(&admin).await.unwrap().len();
-    wait_until("both are listed", async || count().await == 2).await;
+    wait_until_async("both are listed", async || count().await == 2).await;
     let second = join(dir.path(), 2, &first).await;
 
     let holder = connect(first.local_addr(), renewable.clone()).await;
@@ -76,7 +67,7 @@ async fn revocation_reaches_renewed_certificates_open_connections_and_other_node
     for client in [&holder, &successor] {
         let is_refused = |e: tidepool_store_client::ClientError| e.to_string().contains("revoked");
         let ask = async || client.status().await.is_err_and(is_refused);
-        wait_until("it is refused", ask).await;
+        wait_until_async("it is refused", ask).await;
     }
     assert_eq!(other.revocations(0).await.unwrap(), [facts.serial]);
     assert_eq!(other.revocations(1).await.unwrap(), []);

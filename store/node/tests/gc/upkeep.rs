@@ -1,11 +1,10 @@
 //! The work that a real node does by itself: retention, expiry, collections and scrubs.
 
-use std::time::Instant;
-
 use tidepool_proto::api::retention::{Expiry, Keep, Label, SetLabels, SetRule};
 use tidepool_proto::api::store::RunGc;
 use tidepool_store_client::operator::{gc, plan, retention};
 use tidepool_store_node::{NodeConfig, Role, UpkeepOptions};
+use tidepool_testing::wait_until_async;
 
 use super::*;
 
@@ -17,14 +16,6 @@ async fn start_with(dir: &Path, upkeep: UpkeepOptions) -> Node {
         ..NodeConfig::embedded(dir)
     };
     Node::start(config).await.unwrap()
-}
-
-async fn wait_until(what: &str, is_done: impl AsyncFn() -> bool) {
-    let since = Instant::now();
-    while !is_done().await {
-        assert!(since.elapsed() < 180 * SECOND, "it never happened: {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 fn keep_last(last: u32, auto: bool) -> SetRule {
@@ -129,9 +120,9 @@ async fn configured_rule_frees_space_and_expires_turns_but_a_manual_rule_deletes
     let client = common::client(&node).await;
     let count_turns = async |id| client.turns(id, TurnNo(0), 100).await.unwrap().len();
     // Turn 6 stays as the one before a checkpoint.
-    wait_until("turns expire", async || count_turns(auto).await == 4).await;
+    wait_until_async("turns expire", async || count_turns(auto).await == 4).await;
     let is_collected = async || node.stats().chunks == 6 * chunks_per_turn;
-    wait_until("chunks are collected", is_collected).await;
+    wait_until_async("chunks are collected", is_collected).await;
     assert_eq!(list_turns_of_checkpoints(&client, auto).await, [1, 7, 8]);
     assert_eq!(list_turns_of_checkpoints(&client, manual).await, [1, 2, 3]);
     assert_eq!(count_turns(manual).await, 3);
@@ -141,7 +132,7 @@ async fn configured_rule_frees_space_and_expires_turns_but_a_manual_rule_deletes
         assert_eq!(found.is_some(), is_honoured, "turn {turn}");
     }
     let has_scrubbed = async || client.read_upkeep().await.unwrap().status.scrubbed_ms > 0;
-    wait_until("a scrub ends", has_scrubbed).await;
+    wait_until_async("a scrub ends", has_scrubbed).await;
     let report = client.survey_upkeep().await.unwrap().unwrap();
     assert_eq!(
         (report.status.automatic_rules, report.status.manual_rules),
@@ -192,8 +183,8 @@ async fn stopped_sandbox_its_tombstone_and_an_unused_image_expire_and_others_sta
         let refusal = client.mark_stopped(stopped, Epoch(1)).await.err();
         refusal.is_some_and(|e| e.kind() == ErrorKind::NotFound)
     };
-    wait_until("the sandbox and its tombstone expire", is_forgotten).await;
-    wait_until("an image expires", async || {
+    wait_until_async("the sandbox and its tombstone expire", is_forgotten).await;
+    wait_until_async("an image expires", async || {
         client.images().await.unwrap().len() < 3
     })
     .await;

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use tidepool_basics::tasks;
 use tidepool_inspector::observation::Observation;
 use tidepool_inspector::summary::merge_file_effects;
 use tidepool_inspector::{FileEffects, ThawWatch};
@@ -412,7 +413,7 @@ impl GroupTurn<'_> {
         let (key, compat) = (self.host.store.key.clone(), self.host.compat.clone());
         let mut sink = self.request.upload.sink();
         let join = move || join_dumps((&plan, members), shared.path(), (&key, compat), &mut sink);
-        tokio::task::spawn_blocking(join).await?
+        tasks::spawn_blocking(join).await?
     }
 }
 

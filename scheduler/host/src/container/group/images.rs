@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
+use tidepool_basics::tasks;
 use tidepool_fs::capture::capture_tree;
 use tidepool_fs::images::{TreePart, join_trees, split_tree};
 use tidepool_fs::restore::{RestoreOptions, restore_tree};
@@ -132,7 +133,7 @@ impl ContainerHost {
         let split = move || {
             split_dumps(tree, &own_plan, shared.path(), &mut source).map(|all| (all, shared))
         };
-        let (images, shared) = tokio::task::spawn_blocking(split).await??;
+        let (images, shared) = tasks::spawn_blocking(split).await??;
         let mut stagings = Vec::new();
         for (member, service) in images.iter().zip(plan.services()) {
             let order = ImageOrder {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
+use tidepool_basics::tasks;
 use tidepool_runtime::{SandboxName, State};
 use tidepool_scheduler_core::groups::{GroupSpec, find_default};
 
@@ -51,7 +52,7 @@ impl<'a> GroupStarter<'a> {
             files: launch.dir.upper(),
             staging_dir: host.staging_dir.clone(),
         };
-        tokio::task::spawn_blocking(move || volumes.fill()).await??;
+        tasks::spawn_blocking(move || volumes.fill()).await??;
         let members = self.plan_members(true)?;
         let launches = self.describe_launches(&members);
         let starters = self.list_starters(&launches);

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::mount::{MountFlags, UnmountFlags};
+use tidepool_basics::tasks;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::groups::MAX_SERVICES;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -276,7 +277,7 @@ impl Dumps {
             bytes,
             "process images are too large for memory, using the disk"
         );
-        tokio::task::spawn_blocking(move || disk.create(bytes)).await??;
+        tasks::spawn_blocking(move || disk.create(bytes)).await??;
         Ok(Place::Disk(dir, promise))
     }
 

@@ -3,6 +3,7 @@
 
 use std::collections::HashSet;
 
+use tidepool_basics::tasks;
 use tidepool_fs::dump_tree::DumpTree;
 use tidepool_proto::recipe::Recipe;
 use tidepool_proto::{CheckpointId, ChunkName, SandboxId, TreeId};
@@ -43,7 +44,7 @@ async fn list_packs(store: &Store, dump: TreeId) -> Option<HashSet<ChunkName>> {
         let recipes = dump.read_recipes(|name| name.starts_with("pages-")).ok()?;
         Some(recipes.values().flat_map(Recipe::chunks).collect())
     };
-    tokio::task::spawn_blocking(list).await.ok()?
+    tasks::spawn_blocking(list).await.ok()?
 }
 
 fn sort_by_age(packs: &mut [ChunkName], earlier: &[HashSet<ChunkName>]) {

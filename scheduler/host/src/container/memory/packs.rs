@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::fs::{CWD, Mode, mkfifoat};
+use tidepool_basics::tasks;
 use tidepool_fs::{ChunkSink, ChunkSource, SourceError};
 use tidepool_proto::{ChunkName, ErrorKind, MAX_CHUNK_LEN, TreeId};
 use tidepool_runtime::PackDir;
@@ -99,7 +100,7 @@ impl PackCache {
             background: Semaphore::new(1),
             learners: Mutex::default(),
         });
-        tokio::spawn(this.clone().answer_servers(requests.context(&opening)?));
+        tasks::spawn(this.clone().answer_servers(requests.context(&opening)?));
         Ok(this)
     }
 
@@ -133,7 +134,7 @@ impl PackCache {
             *claims.entry(*name).or_default() += 1;
         }
         let (this, mut all, (done, fetching)) = (self.clone(), names.clone(), watch::channel(()));
-        let task = tokio::spawn(async move {
+        let task = tasks::spawn(async move {
             let listed = async { Some(this.fetch_listed(dump?, &all).await) };
             let (learner, ()) = tokio::join!(listed, tokio::time::sleep(HEAD_START));
             if let Some(earlier) = earlier {
@@ -213,7 +214,7 @@ impl PackCache {
     fn begin_fetch(self: &Arc<Self>, names: &[ChunkName]) -> JoinHandle<bool> {
         let (this, mut names) = (self.clone(), names.to_vec());
         names.retain(|name| self.begun.lock().insert(*name));
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let have_come = names.is_empty() || this.fetch(&names).await;
             this.begun.lock().retain(|name| !names.contains(name));
             have_come
@@ -275,7 +276,7 @@ impl PackCache {
                 (Err(e), _) => Err(e),
             }
         };
-        let fetched = tokio::task::spawn_blocking(fetch).await;
+        let fetched = tasks::spawn_blocking(fetch).await;
         let fetched = fetched.unwrap_or_else(|e| Err(e.into()));
         fetched
             .inspect_err(|e| tracing::warn!(error = %e, "cannot fetch memory of a sandbox"))

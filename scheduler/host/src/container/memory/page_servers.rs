@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_runtime::{Containers, PageServerState, SandboxError, SandboxName};
 
 use crate::container::memory::packs::{PackCache, PackClaim};
@@ -75,7 +76,7 @@ impl PageServers {
             }
         }
         let packs = self.packs.clone();
-        let _ = tokio::task::spawn_blocking(move || packs.sweep()).await;
+        let _ = tasks::spawn_blocking(move || packs.sweep()).await;
     }
 
     /// Estimates the memory that a sandbox has not fetched.

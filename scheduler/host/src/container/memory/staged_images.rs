@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_fs::dump::restore_dump;
 use tidepool_fs::dump_tree::DumpTree;
 use tidepool_fs::restore::RestoreError;
@@ -168,7 +169,7 @@ impl ContainerHost {
         let fetched = source.fetcher.fetched();
         let (tree, least_bytes) = (order.processes.tree, self.lazy_memory_from);
         let earlier = order.earlier;
-        let planned = tokio::task::spawn_blocking(move || {
+        let planned = tasks::spawn_blocking(move || {
             let Some((dump, memory, left_out)) = plan_images(tree, source, &key, least_bytes)?
             else {
                 return Ok(None);
@@ -182,7 +183,7 @@ impl ContainerHost {
         };
         let dir = self.make_dir(order, left_out).await?;
         let (key, dest) = (self.store.key.clone(), dir.path());
-        let restored = tokio::task::spawn_blocking(move || dump.restore(&key, &dest));
+        let restored = tasks::spawn_blocking(move || dump.restore(&key, &dest));
         restored.await?.map_err(|e| restore_error(&e))?;
         let lazy = Some(StagedMemory {
             memory: Arc::new(memory),
@@ -211,7 +212,7 @@ impl ContainerHost {
         let key = self.store.key.clone();
         let mut source = self.store.fetcher();
         let fetched = source.fetched();
-        let restored = tokio::task::spawn_blocking(move || {
+        let restored = tasks::spawn_blocking(move || {
             restore_dump(tree, &dest, &key, &mut source, Default::default())
         });
         let packs = restored.await?.map_err(|e| restore_error(&e))?;

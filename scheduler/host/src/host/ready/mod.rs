@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_proto::placement::START_BYTES;
 use tidepool_proto::teams::find_team;
 use tidepool_proto::{CheckpointId, SandboxId};
@@ -128,7 +129,7 @@ impl ReadyInstances {
                 continue;
             };
             let probe = move || instance.probe().map(|()| instance as Box<dyn Staged>);
-            match tokio::task::spawn_blocking(probe).await.ok()? {
+            match tasks::spawn_blocking(probe).await.ok()? {
                 Ok(instance) => return Some((claim, instance)),
                 Err(e) => tracing::info!(error = %e, "cannot use a ready instance"),
             }
@@ -229,7 +230,7 @@ impl ReadyInstances {
         }
         let entry = Arc::new(Entry::new(order.clone(), (id, name, dir), term));
         entries.push(entry.clone());
-        tokio::spawn(self.clone().run_entry(entry.clone(), Removal(earlier)));
+        tasks::spawn(self.clone().run_entry(entry.clone(), Removal(earlier)));
         Ok(entry)
     }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use tidepool_basics::tasks;
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_proto::api::{ExecRequest, ResultDurability, TurnInfo};
@@ -40,7 +41,7 @@ impl EndedCommand {
     /// Returns once the result is committed. A checkpoint that follows goes on in its own task.
     pub(super) async fn end_turn(self, output: CommandOutput) -> Result<TurnInfo> {
         let (tell, told) = oneshot::channel();
-        tokio::spawn(self.commit_and_tell(output, tell));
+        tasks::spawn(self.commit_and_tell(output, tell));
         told.await.map_err(HostError::caused_by)?
     }
 

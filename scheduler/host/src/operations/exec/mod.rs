@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_proto::api::*;
 use tidepool_proto::turn::{ExitStatus, RequestDigest};
@@ -77,7 +78,7 @@ pub(crate) async fn run_exec(
             events,
             client: std::mem::replace(&mut tx, to_gate),
         };
-        tokio::spawn(gate.run());
+        tasks::spawn(gate.run());
     }
     let service = request.service.as_deref().unwrap_or_default();
     let place = [&sandbox.id.0[..], service.as_bytes()].concat();
@@ -90,7 +91,7 @@ pub(crate) async fn run_exec(
         tx: tx.clone(),
         has_read_along: AtomicBool::new(false),
     };
-    let done = tokio::spawn(exec.run()).await;
+    let done = tasks::spawn(exec.run()).await;
     let last = match done.map_err(HostError::from).and_then(|done| done) {
         Ok(last) => last,
         Err(e) => ExecEvent::Error {
@@ -579,7 +580,7 @@ async fn hang_up(control: &JobControl) {
 fn used_key(key: &str, by: &str) -> HostError {
     HostError::conflict(format!(
         "key {key} belongs to another command: {by}; \
-         choose another --key, or repeat that command unchanged"
+         choose another key, or repeat that command unchanged"
     ))
 }
 

@@ -6,6 +6,7 @@ mod git_format;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use tidepool_basics::tasks;
 use tidepool_fs::{ChunkSource, SourceError, load_content, load_node};
 use tidepool_proto::api::changes::{LeftOutPath, LeftOutReason, Patch, PatchQuery};
 use tidepool_proto::manifest::Manifest;
@@ -68,7 +69,7 @@ pub(crate) async fn make_patch(host: &Host, which: &str, query: PatchQuery) -> R
         deadline: Instant::now() + PATCH_SEARCH_TIME,
     };
     let mut source = store.fetcher();
-    let written = tokio::task::spawn_blocking(move || -> Result<Patch> {
+    let written = tasks::spawn_blocking(move || -> Result<Patch> {
         let dirs = open_dirs(&mut source, [&before, &after], &dir)?;
         let added = writer.add_changes(&mut source, dirs, &exclude);
         added.map_err(|e| source_error(&e))?;

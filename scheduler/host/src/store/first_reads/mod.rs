@@ -9,6 +9,7 @@ use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
+use tidepool_basics::tasks;
 use tidepool_proto::TreeId;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -60,7 +61,7 @@ impl FirstReads {
             tree,
         };
         let (learner, reads) = mpsc::channel(subject.max_parts());
-        tokio::spawn(row.clone().learn_parts(reads));
+        tasks::spawn(row.clone().learn_parts(reads));
         let coming = watch::Sender::default();
         Self {
             row,

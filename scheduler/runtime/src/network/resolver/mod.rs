@@ -17,6 +17,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use tidepool_basics::tasks;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -85,7 +86,7 @@ async fn respond(message: Vec<u8>, transport: Transport, filter: Filter) -> Opti
             }
         }
     }
-    let servers = tokio::task::spawn_blocking(list_host_servers).await.ok()?;
+    let servers = tasks::spawn_blocking(list_host_servers).await.ok()?;
     let response = ask_servers(servers, &query, transport).await;
     Some(response.unwrap_or_else(|| query.build_failure(SERVER_FAILURE)))
 }

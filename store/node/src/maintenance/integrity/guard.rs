@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use prost::Message as _;
+use tidepool_basics::tasks;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::TurnHeader;
 use tidepool_proto::wire::request;
@@ -242,7 +243,7 @@ async fn secure_chunks(
     }
     let session = SessionId(rand::random());
     let pinned = context.client.pin(session, &unstamped).await?;
-    tokio::spawn(async move { context.client.end_session(session).await });
+    tasks::spawn(async move { context.client.end_session(session).await });
     match pinned.missing.first() {
         Some(name) => refuse(*name),
         None => Ok(basis.round.lower(pinned.round)),

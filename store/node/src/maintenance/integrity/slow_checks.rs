@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tokio::task::JoinHandle;
 
 use crate::request_error::RequestError;
@@ -27,7 +28,7 @@ impl<T: Send + 'static> SlowChecks<T> {
         check: impl Future<Output = Result<T, RequestError>> + Send + 'static,
     ) -> Result<T, RequestError> {
         let key = blake3::hash(request);
-        let mut task = self.take(&key).unwrap_or_else(|| tokio::spawn(check));
+        let mut task = self.take(&key).unwrap_or_else(|| tasks::spawn(check));
         if let Ok(ended) = tokio::time::timeout(WAIT, &mut task).await {
             return ended?;
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tidepool_basics::tasks;
 use tidepool_proto::api::store::ScrubReport;
 use tidepool_proto::wire::request;
 
@@ -118,7 +119,7 @@ impl Scrubs {
     async fn save_state(&self, state: &ScrubState) -> bool {
         let (path, json) = (self.path.clone(), serde_json::to_vec(state));
         let save = move || json.is_ok_and(|json| files::write_atomic(&path, &json, 0o600).is_ok());
-        tokio::task::spawn_blocking(save).await.unwrap_or(false)
+        tasks::spawn_blocking(save).await.unwrap_or(false)
     }
 }
 

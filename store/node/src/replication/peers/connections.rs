@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Connection, Endpoint};
+use tidepool_basics::tasks;
 use tidepool_proto::{ChunkName, NodeId};
 use tidepool_store_client::transport;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -132,7 +133,7 @@ impl Peers {
         });
         for (id, addr) in nodes {
             if *id < self.pool.node_id && !connections.dialers.contains_key(id) {
-                let task = tokio::spawn(self.clone().keep_connected(*id, *addr));
+                let task = tasks::spawn(self.clone().keep_connected(*id, *addr));
                 let dialer = Dialer { addr: *addr, task };
                 connections.dialers.insert(*id, dialer);
             }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
+use tidepool_basics::tasks;
 use tidepool_proto::body::check;
 use tidepool_proto::wire::split_bodies;
 use tidepool_proto::{ChunkName, GroupId, NodeId};
@@ -88,10 +89,9 @@ impl PeerInbox {
         match request.query {
             Some(PeerQuery::Bodies(request)) => {
                 let (db, store) = (self.db.clone(), self.bodies.store.clone());
-                let answer =
-                    tokio::task::spawn_blocking(move || answer_bodies(&db, &*store, &request))
-                        .await
-                        .map_err(|e| e.to_string())??;
+                let answer = tasks::spawn_blocking(move || answer_bodies(&db, &*store, &request))
+                    .await
+                    .map_err(|e| e.to_string())??;
                 Ok(answer.encode_to_vec().into())
             }
             Some(PeerQuery::SnapshotPage(request)) => {

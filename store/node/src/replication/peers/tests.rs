@@ -4,13 +4,13 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Endpoint, TokioRuntime};
 use tidepool_proto::wire::{MAX_FRAME, PEER_ALPN, SERVER_NAME, split_bodies};
 use tidepool_proto::{ChunkName, NodeId};
 use tidepool_store_client::{tls_config, transport};
+use tidepool_testing::wait_until_async;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::connections::{PeerError, Peers};
@@ -131,17 +131,6 @@ impl TestNode {
     }
 }
 
-/// Waits up to 30 s until a condition is true.
-async fn wait_until(what: &str, mut f: impl FnMut() -> bool) {
-    for _ in 0..3000 {
-        if f() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("{what} did not happen");
-}
-
 /// Creates the certificates of two nodes of one cluster.
 fn create_two_pkis(dir: &Path) -> (Pki, Pki) {
     let (a, b) = (dir.join("1"), dir.join("2"));
@@ -165,7 +154,7 @@ async fn two_nodes_exchange_everything_over_one_connection() {
     assert_eq!(one.peers.dropped_messages(), 1);
     one.peers.set_nodes(&all[1..]);
     two.peers.set_nodes(&all[..1]);
-    wait_until("a connection", || {
+    wait_until_async("a connection", async || {
         one.peers.connected() == [TWO] && two.peers.connected() == [ONE]
     })
     .await;
@@ -177,7 +166,7 @@ async fn two_nodes_exchange_everything_over_one_connection() {
     }
     for (node, from) in [(&two, ONE), (&one, TWO)] {
         let mut next = 0u32;
-        wait_until("all messages", || {
+        wait_until_async("all messages", async || {
             for (sender, message) in node.received() {
                 assert_eq!((sender, &*message), (from, &next.to_le_bytes()[..]));
                 next += 1;
@@ -206,7 +195,7 @@ async fn two_nodes_exchange_everything_over_one_connection() {
     }
     one.peers.push(NodeId(9), ChunkName([9; 32]), &Bytes::new());
     let mut pushed = Vec::new();
-    wait_until("all pushes", || {
+    wait_until_async("all pushes", async || {
         pushed.extend(two.received());
         pushed.len() == 3
     })
@@ -215,17 +204,17 @@ async fn two_nodes_exchange_everything_over_one_connection() {
     for (n, (from, body)) in (0u8..).zip(&pushed) {
         assert_eq!((*from, body), (ONE, &Bytes::from(vec![n; 3 << 20])));
     }
-    wait_until("room again", || two.recorder.pushes.is_idle()).await;
+    wait_until_async("room again", async || two.recorder.pushes.is_idle()).await;
     // Node 1 closes the connection, and node 2 dials again.
     one.peers.set_nodes(&[]);
     one.peers.set_nodes(&all[1..]);
-    wait_until("a new connection", || {
+    wait_until_async("a new connection", async || {
         two.peers.send(ONE, Bytes::from_static(b"again"));
         one.received().iter().any(|(_, m)| &**m == b"again")
     })
     .await;
     two.peers.close();
-    wait_until("the end", || one.peers.connected().is_empty()).await;
+    wait_until_async("the end", async || one.peers.connected().is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

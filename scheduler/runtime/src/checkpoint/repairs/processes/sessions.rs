@@ -268,7 +268,7 @@ mod tests {
     use super::*;
     use rand::rngs::StdRng;
     use rand::seq::IteratorRandom;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     /// Builds a tree of init and these processes: pid, parent and session.
     fn build_tree(processes: &[(i32, i32, i32)]) -> Tree {

@@ -3,6 +3,9 @@
 import asyncio
 import hashlib
 import os
+import signal
+import socket
+import struct
 
 import pytest
 from cluster import HOSTS, IMAGE, SOCKETS, kill_host, long
@@ -44,6 +47,18 @@ async def begin_command(sandbox, script, **options):
     return result
 
 
+async def test_hung_host_costs_only_a_pause(async_client):
+    async with await async_client.create(IMAGE, host="host-1") as created:
+        async with AsyncClient(HOSTS, retry_for=60) as client:
+            sandbox = await client.get(created.id)
+            daemon = find_daemon(SOCKETS[0])
+            os.kill(daemon, signal.SIGSTOP)
+            try:
+                assert (await sandbox.exec("echo 1 >>/log; cat /log")).text == "1\n"
+            finally:
+                os.kill(daemon, signal.SIGCONT)
+
+
 @pytest.mark.parametrize(
     ("addresses", "own_first"),
     [
@@ -70,6 +85,13 @@ async def test_host_killed_during_calls_runs_each_once(async_client, addresses, 
         assert (await resumed).text == (await anew).text == "waiting\n1\n"
         assert (await fed).text == f"waiting\n{hashlib.sha256(data).hexdigest()}  -\n"
         assert await sandbox.files.read("go") == data
+
+
+def find_daemon(path):
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(path)
+        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+    return struct.unpack("3i", credentials)[0]
 
 
 def test_host_killed_between_calls_keeps_files_processes_ports_and_watches(sandbox):

@@ -4,8 +4,8 @@
         print(sandbox.exec("uname -a").text)
 
 Layers, from the top: `adapters`, `sync`, `client`, `builds`, `sandbox`, `volumes`, then `commands`,
-`files`, `ports`, `logs`, `egress`, `monitoring` and `renewals`, then `api`, `endpoints`.
-`sync` runs the async logic on a thread.
+`files`, `ports`, `logs`, `egress`, `forks`, `monitoring` and `renewals`, then `api`, then
+`watchdog`, `orphans` and `endpoints`. `sync` runs the async logic on a thread.
 """
 
 from .client import AsyncClient
@@ -37,13 +37,17 @@ from .records import (
     Lifetime,
     Output,
     ReadyInfo,
+    RestoreInfo,
     SandboxInfo,
     ServiceStatus,
     Started,
+    TurnInfo,
 )
 from .sandbox import AsyncSandbox
 from .sync import Client, Command, Egress, Files, Sandbox, Volume
 from .volumes import AsyncVolume, VolumeEntry, VolumeInfo
+
+__version__ = "0.6.0"
 
 __all__ = [
     "AsyncClient",
@@ -82,6 +86,7 @@ __all__ = [
     "Patch",
     "Project",
     "ReadyInfo",
+    "RestoreInfo",
     "Sandbox",
     "SandboxInfo",
     "SecretInfo",
@@ -89,6 +94,7 @@ __all__ = [
     "Started",
     "TidepoolError",
     "TransactionInfo",
+    "TurnInfo",
     "UnavailableError",
     "Volume",
     "VolumeEntry",

@@ -10,13 +10,17 @@ import time
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager
+from functools import cache
+from pathlib import Path
 from typing import Any
 
 import httpx
 
 from .endpoints import Endpoint
 from .errors import DeadSandboxError, TidepoolError, UnavailableError, parse_error
+from .orphans import Orphans
 from .records import Json, SandboxInfo, parse_record
+from .watchdog import SilentHostError, Watchdog, WatchedBody
 
 TRANSIENT_ERRORS = (httpx.TransportError, ssl.SSLError, UnavailableError)
 FIRST_DELAY_S = 0.05
@@ -29,6 +33,23 @@ def make_key() -> str:
     return uuid.uuid4().hex
 
 
+def choose_key(own: str | None) -> str:
+    """Returns the caller's key or a new one. The number 0 would silently count as no key."""
+    if own is not None and not isinstance(own, str):
+        raise TypeError(f"a key is a string, not {own!r}")
+    return own or make_key()
+
+
+class RoomWait:
+    """How long a request is repeated while no host has room. None leaves that to `retry_for`."""
+
+    def __init__(self, seconds: float | None) -> None:
+        self.end = None if seconds is None else time.monotonic() + seconds
+
+    def give_up(self) -> None:
+        self.end = time.monotonic()
+
+
 class Api:
     """The hosts of one cluster. Each of them answers for every sandbox."""
 
@@ -37,26 +58,41 @@ class Api:
         """The first one gets the next request."""
         self.retry_for = retry_for
         self.has_answered = False
+        self.watchdog = Watchdog(endpoints, retry_for)
+        self.orphans = Orphans()
+        self._named = tuple(endpoints)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return find_shared_api, (tuple(e.arguments for e in self._named), self.retry_for)
+
+    def copy(self) -> "Api":
+        """Returns the same hosts with connections of their own."""
+        return Api([Endpoint(*endpoint.arguments) for endpoint in self._named], self.retry_for)
 
     @asynccontextmanager
     async def open(self, method: str, path: str, **options: Any) -> AsyncIterator[httpx.Response]:
         """Sends a request once. The options are those of `httpx.Request`."""
         endpoint = self.endpoints[0]
         request = httpx.Request(method, f"{endpoint.url}/v1/{path}", **options)
-        async with aclosing(await endpoint.send(request)) as response:
+        async with aclosing(await self.watchdog.wait(endpoint, endpoint.send(request))) as response:
             self.has_answered = True
+            assert isinstance(response.stream, httpx.AsyncByteStream)
+            response.stream = WatchedBody(response.stream, self.watchdog, endpoint)
             if response.is_error:
                 raise parse_failure(response.status_code, await response.aread())
             yield response
 
     async def call(
-        self, method: str, path: str, *, needs: str = "", final: str = "", **options: Any
+        self,
+        method: str,
+        path: str,
+        *,
+        needs: str = "",
+        room: RoomWait | None = None,
+        **options: Any,
     ) -> Any:
-        """Repeats a request until it has a result. `needs` names a sandbox that has to run.
-
-        An error with the reason `final` is not repeated.
-        """
-        retry = Retry(self, needs, final)
+        """Repeats a request until it has a result. `needs` names a sandbox that has to run."""
+        retry = Retry(self, needs, room)
         while True:
             async with retry, self.open(method, path, **options) as response:
                 return await read_result(response)
@@ -65,12 +101,18 @@ class Api:
         self.endpoints = sorted(self.endpoints, key=lambda endpoint: endpoint is failed)
 
 
+@cache
+def find_shared_api(hosts: tuple[tuple[str, Path, str | None], ...], retry_for: float) -> Api:
+    """Lets all unpickled handles of a process share their connections."""
+    return Api([Endpoint(*arguments) for arguments in hosts], retry_for)
+
+
 class Retry:
     """Surrounds each try of one request. Swallows its error if another try may work."""
 
-    def __init__(self, api: Api, sandbox_id: str, final_reason: str = "") -> None:
+    def __init__(self, api: Api, sandbox_id: str, room: RoomWait | None = None) -> None:
         self._api = api
-        self._final_reason = final_reason
+        self._room = room or RoomWait(None)
         self._sandbox_id = sandbox_id
         self._began_ms = time.time() * 1000
         self._left_s = api.retry_for
@@ -90,25 +132,32 @@ class Retry:
     async def __aexit__(self, _type: object, error: BaseException | None, _trace: object) -> bool:
         if not isinstance(error, TRANSIENT_ERRORS):
             return False
-        if isinstance(error, UnavailableError) and error.reason == self._final_reason:
-            return False
+        lacks_room = isinstance(error, UnavailableError) and error.reason == "no_room"
+        if lacks_room and self._room.end is not None:
+            if time.monotonic() >= self._room.end:
+                return False
+            await self._pause()
+            return True
         self._api.skip_endpoint(self._endpoint)
         if isinstance(error, UnavailableError) and await self._has_sandbox_died(error):
             dead = DeadSandboxError(str(error))
             dead.reason = error.reason
             raise dead from None
-        if not self._allow_retry():
+        if not self._allow_retry() or (isinstance(error, SilentHostError) and error.is_final):
             reason = str(error) or type(error).__name__
             last = UnavailableError(
                 f"gave up after {self._failures} tries, the last at {self._endpoint.address}: "
                 f"{reason}; check the hosts with `tidepool status`"
             )
-            if isinstance(error, UnavailableError) and error.reason == "no_room":
-                last.reason = error.reason
+            if lacks_room:
+                last.reason = "no_room"
             raise last from error
+        await self._pause()
+        return True
+
+    async def _pause(self) -> None:
         await asyncio.sleep(self._delay_s)
         self._delay_s = min(2 * self._delay_s, MAX_DELAY_S)
-        return True
 
     def _allow_retry(self) -> bool:
         self._failures += 1

@@ -8,23 +8,25 @@ import dataclasses
 import logging
 from base64 import b64encode
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Literal, Self
 from urllib.parse import quote
 
-from .api import Api, make_key
+from .api import Api, RoomWait, make_key
 from .build_context import locate_dockerfile
 from .builds import build_for_service, build_image
 from .commands import format_env
 from .egress import EgressPolicy, SecretInfo
 from .endpoints import find_endpoints
-from .errors import InvalidError, NotFoundError
+from .errors import InvalidError, NotFoundError, TidepoolError
+from .forks import bind_key, make_name
 from .monitoring import Event, EventPage, Health, build_query, follow_log, parse_health, parse_page
 from .project_copies import build_group
 from .projects import Paths, Project, find_compose_files, list_paths, read_project
 from .records import ImageInfo, Json, OnExpiry, SandboxInfo, parse_record, parse_sandbox
 from .renewals import Renewer
-from .sandbox import AsyncSandbox, make_name
+from .sandbox import AsyncSandbox
 from .volumes import AsyncVolume, VolumeInfo, format_mounts, locate_volume, parse_volume
 
 RETRY_TIME_S = 120
@@ -33,6 +35,7 @@ MAX_TTL_S = (1 << 32) - 1
 # At the plain route, an older host would create the sandbox without these.
 STRICT_FIELDS = {"needs", "egress", "sleep_after_s", "isolation", "host"}
 STRICT_FIELDS |= {"ttl_s", "on_expiry", "labels", "group", "volumes", "image_mounts"}
+STRICT_FIELDS |= {"if_unrestorable", "require_processes", "nested_namespaces", "private_networks"}
 
 
 class FileContent:
@@ -52,8 +55,13 @@ def locate_image(name: str) -> str:
     return "images/" + quote(name, safe="").replace(".", "%2E")
 
 
+def format_host_mount(path: str, source: str) -> Json:
+    directory = source.removesuffix(":ro")
+    return {"source": directory, "target": path, "read_only": directory != source}
+
+
 class AsyncClient:
-    """Talks to a host or a cluster, within one event loop.
+    """Talks to a host or a cluster.
 
     `hosts` are socket paths or HOST:PORT. Default: TIDEPOOL_HOSTS, then TIDEPOOL_SOCKET.
     `token` is that of a team's member. Default: TIDEPOOL_TOKEN.
@@ -72,6 +80,14 @@ class AsyncClient:
         self._api = Api(find_endpoints(hosts, identity, token), retry_for)
         self._renewer = Renewer(self._api)
 
+    def __getstate__(self) -> Api:
+        return self._api
+
+    def __setstate__(self, api: Api) -> None:
+        # With connections of its own, its end disturbs no other handle.
+        self._api = api.copy()
+        self._renewer = Renewer(self._api)
+
     async def __aenter__(self) -> Self:
         return self
 
@@ -80,9 +96,10 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Closes the connections. Sandboxes run on, until their time to live ends."""
+        await self._api.orphans.close()
         await self._renewer.close()
         for endpoint in self._api.endpoints:
-            await endpoint.transport.aclose()
+            await endpoint.close()
 
     async def create(
         self,
@@ -112,6 +129,14 @@ class AsyncClient:
         labels: Mapping[str, str] | None = None,
         volumes: Mapping[str, str] | None = None,
         image_mounts: Mapping[str, str] | None = None,
+        key: str | None = None,
+        require_processes: bool = False,
+        if_unrestorable: Literal["files", "older", "wait"] | None = None,
+        private_networks: bool = False,
+        nested_namespaces: bool = False,
+        mounts: Mapping[str, str] | None = None,
+        agent: str | None = None,
+        model_urls: Mapping[str, str] | None = None,
     ) -> AsyncSandbox:
         """Starts a sandbox. `cwd`, `env` and `user` are the defaults of its commands.
 
@@ -144,10 +169,21 @@ class AsyncClient:
 
         With `skip_untouched_servers`, a turn that cannot have touched the background processes
         keeps their last dump. A restore may then take back up to 30 s of their unseen work.
+
+        With your own `key`, the same call returns the same sandbox, also after your program has
+        started again. Without a key, a call that is cancelled removes its sandbox.
+
+        With `require_processes`, a turn fails if its processes cannot be saved. `if_unrestorable`
+        tells how a failover goes on if no host can restore the processes: with the files alone,
+        from an older checkpoint, or not until a host can.
+
+        `mounts` has a directory of the host for each path, read-only if it ends in `:ro`.
+        `private_networks`, `nested_namespaces`, `agent` and `model_urls` are the options of
+        `tidepool sandbox create` with these names.
         """
         request: dict[str, object] = {
             "image": image,
-            "name": name or make_name("sandbox"),
+            "name": name or make_name("sandbox", key),
             "cwd": cwd,
             "env": format_env(env),
             "user": user,
@@ -156,7 +192,6 @@ class AsyncClient:
             "disk_bytes": disk_bytes,
             "pids": pids,
             "ignore": list(ignore),
-            "key": make_key(),
         }
         if isinstance(image, Project):
             project = await self.provide_images(image)
@@ -177,10 +212,6 @@ class AsyncClient:
             request["sleep_after_s"] = sleep_after
         if isolation is not None:
             request["isolation"] = isolation
-        if host is not None:
-            request["host"] = host
-        if wait:
-            request["wait_s"] = wait
         if ttl:
             if not isinstance(ttl, int) or not 0 < ttl <= MAX_TTL_S:
                 raise InvalidError(f"ttl={ttl!r}: choose whole seconds from 1 to {MAX_TTL_S}")
@@ -193,17 +224,63 @@ class AsyncClient:
             request["volumes"] = format_mounts(volumes)
         if image_mounts:
             request["image_mounts"] = [{"path": p, "image": i} for p, i in image_mounts.items()]
-        info = await self._send_creation(request, "" if wait is None else "no_room")
+        if mounts:
+            request["mounts"] = [format_host_mount(*mount) for mount in mounts.items()]
+        further = {
+            "require_processes": require_processes,
+            "if_unrestorable": if_unrestorable,
+            "private_networks": private_networks,
+            "nested_namespaces": nested_namespaces,
+            "agent": agent,
+            "model_urls": dict(model_urls or {}),
+        }
+        request |= {option: value for option, value in further.items() if value}
+        request["key"] = bind_key(key, request)
+        if host is not None:
+            request["host"] = host
+        return await self._create_or_abandon(request, wait, has_key=bool(key))
+
+    async def _create_or_abandon(
+        self, request: Json, wait: int | None, *, has_key: bool
+    ) -> AsyncSandbox:
+        # The host itself waits for `wait` seconds.
+        room = RoomWait(None if wait is None else 0)
+
+        async def abandon(task: asyncio.Task[AsyncSandbox]) -> None:
+            room.give_up()
+            # Only the end of the connection ends a host's wait. The key then finds what it made.
+            if wait and task.cancel():
+                if has_key:
+                    return
+                task = asyncio.create_task(self._start_sandbox(request, room, has_key))
+            sandbox = await task
+            self._renewer.end(sandbox.id)
+            if not has_key:
+                await sandbox.remove()
+
+        waiting = request | {"wait_s": wait} if wait else request
+        starting = self._start_sandbox(waiting, room, has_key)
+        return await self._api.orphans.guard(request["name"], starting, abandon)
+
+    async def _start_sandbox(self, request: Json, room: RoomWait, has_key: bool) -> AsyncSandbox:
+        info = await self._send_creation(request, room)
         self._renewer.begin(info["id"], info.get("lifetime"))
         sandbox = AsyncSandbox(self._api, info, renewer=self._renewer)
-        if cwd:
-            await sandbox.exec(["mkdir", "-p", cwd], cwd="/", user="0")
+        try:
+            if cwd := request["cwd"]:
+                await sandbox.exec(["mkdir", "-p", cwd], cwd="/", user="0", key=request["key"])
+        except BaseException as error:
+            self._renewer.end(sandbox.id)
+            if isinstance(error, TidepoolError) and not has_key:
+                with suppress(TidepoolError):
+                    await sandbox.remove()
+            raise
         return sandbox
 
-    async def _send_creation(self, request: Json, final: str) -> Json:
+    async def _send_creation(self, request: Json, room: RoomWait) -> Json:
         route = "strict/sandboxes" if request.keys() & STRICT_FIELDS else "sandboxes"
         try:
-            return dict(await self._api.call("POST", route, final=final, json=request))
+            return dict(await self._api.call("POST", route, room=room, json=request))
         except (InvalidError, NotFoundError):
             # Adapters always ask for a time that ends in sleep, and must work with older hosts.
             if "ttl_s" not in request or "on_expiry" in request or await self._knows_lifetimes():
@@ -211,7 +288,7 @@ class AsyncClient:
         logging.getLogger("tidepool").warning(
             "the host is older than 0.5, so %s has no time to live", request["name"]
         )
-        return await self._send_creation({k: v for k, v in request.items() if k != "ttl_s"}, final)
+        return await self._send_creation({k: v for k, v in request.items() if k != "ttl_s"}, room)
 
     async def _knows_lifetimes(self) -> bool:
         async with self._api.open("GET", "openapi.json") as response:

@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any, TypedDict
 from urllib.parse import quote
 
-from .api import Api, Retry, describe_cut_answer, make_key, read_lines
+from .api import Api, Retry, choose_key, describe_cut_answer, read_lines
 from .errors import InvalidError, NotFoundError
 from .output import ExecProgress, collect_result
 from .records import ExecEvent, ExecResult, Exit, Json, Started
@@ -31,20 +31,27 @@ class ExecOptions(TypedDict, total=False):
     """With your own key, the command runs once even if your program starts again."""
     service: str | None
     """The service of a group in which it runs. Default: the group's default service."""
+    checkpoint_every: float | None
+    """Seconds between checkpoints while the command runs; 0 for none. Default: 30 or more."""
+    resume: str | None
+    """A script that continues the command from its files, in place of its saved processes."""
 
 
 def build_request(command: str | Sequence[str], options: ExecOptions) -> Json:
     if unknown := options.keys() - ExecOptions.__annotations__.keys():
         raise TypeError(f"unknown options of a command: {', '.join(sorted(unknown))}")
     timeout, service = options.get("timeout"), options.get("service")
+    interval, resume = options.get("checkpoint_every"), options.get("resume")
     return {
         **({"service": service} if service else {}),
+        **({"resume": resume} if resume else {}),
+        **({} if interval is None else {"checkpoint_every_ms": math.ceil(interval * 1000)}),
         "argv": ["/bin/sh", "-c", command] if isinstance(command, str) else list(command),
         "cwd": options.get("cwd"),
         "env": format_env(options.get("env")),
         "user": options.get("user"),
         "timeout_ms": None if timeout is None else math.ceil(timeout * 1000),
-        "key": options.get("key") or make_key(),
+        "key": choose_key(options.get("key")),
     }
 
 
@@ -63,6 +70,9 @@ class AsyncCommand:
         self._request = request
         self._stdin_bytes = stdin_bytes
         self._stdin_lock = asyncio.Lock()
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return AsyncCommand, (self._api, self._sandbox_id, self._request, self._stdin_bytes)
 
     async def stream(self) -> AsyncGenerator[ExecEvent, None]:
         """Yields `Started`, the output, and `Exit`. A late reader may miss early output."""
@@ -85,7 +95,9 @@ class AsyncCommand:
         if result.truncated:
             # A late reader of a running command gets only recent output. The journal has more.
             recorded = await collect_result(self.stream(), max_output)
-            result = replace(recorded, output_changed=result.output_changed)
+            result = replace(
+                recorded, output_changed=result.output_changed, replayed=result.replayed
+            )
         return result
 
     async def send(self, data: str | bytes, *, close: bool = False) -> None:

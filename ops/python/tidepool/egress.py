@@ -9,11 +9,12 @@ from typing import Literal, TypedDict, Unpack, cast
 
 from .api import Api, Retry, make_key, read_result
 from .errors import NotFoundError
-from .records import Json, parse_record
+from .records import Json, parse_record, parse_writes
+from .records import Resolution as Resolution
+from .records import WriteInfo as WriteInfo
 
 WriteMode = Literal["allow", "once", "reject"]
 TransactionWrites = Literal["allow", "reject", "defer"]
-Resolution = Literal["repeat", "done"]
 
 
 class EgressPolicy(TypedDict, total=False):
@@ -40,34 +41,11 @@ class SecretInfo:
 
 
 @dataclass(frozen=True)
-class WriteInfo:
-    number: int
-    time_ms: int
-    method: str
-    host: str
-    port: int
-    path: str
-    state: Literal["unknown", "answered", "not_sent", "deferred", "opaque"]
-    status: int | None
-    resolution: Resolution | None
-    unseen: bool | None
-    """The sandbox was restored to a state before this write, and has not repeated it."""
-    summary: str | None = None
-    """The operation and the subject that its query and body name."""
-    waiting: str | None = None
-    """Why it waits for a decision, if it does."""
-
-
-@dataclass(frozen=True)
 class TransactionInfo:
     checkpoint: str
     writes: TransactionWrites
     state: Literal["open", "committing", "committed", "aborting", "aborted"]
     ledger: list[WriteInfo]
-
-
-def parse_writes(writes: list[Json]) -> list[WriteInfo]:
-    return [parse_record(WriteInfo, write) for write in writes]
 
 
 def parse_transaction(fields: Json) -> TransactionInfo:

@@ -3,6 +3,7 @@
 `client.py` finds the endpoints. `api.py` and `connections.py` connect to them.
 """
 
+import asyncio
 import os
 import socket
 import ssl
@@ -34,18 +35,34 @@ class Endpoint:
 
     def __init__(self, address: str, identity: Path, token: str | None = None) -> None:
         self.address = address
+        self.arguments = (address, identity.absolute(), token)
+        """Another process makes the same endpoint from these."""
         self.headers = {"Tidepool-Token": token} if token else {}
         self._token = token
         self.tls: ssl.SSLContext | None = None
         if not address.startswith("/"):
             self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) if token else load_identity(identity)
         self.url = parse_address(address) if self.tls else httpx.URL(f"http://{SERVER_NAME}")
-        self.transport = httpx.AsyncHTTPTransport(
-            verify=self.tls or False,
-            uds=None if self.tls else address,
-            socket_options=TCP_OPTIONS if self.tls else None,
-            limits=httpx.Limits(max_connections=None, max_keepalive_connections=32),
-        )
+        self._transports: dict[asyncio.AbstractEventLoop, httpx.AsyncHTTPTransport] = {}
+
+    def _find_transport(self) -> httpx.AsyncHTTPTransport:
+        """Gives each event loop its own connections, and so each forked process too."""
+        loop = asyncio.get_running_loop()
+        if loop not in self._transports:
+            # Those of a parent process stay: to close them would disturb the parent's loop.
+            for ended in [other for other in list(self._transports) if other.is_closed()]:
+                self._transports.pop(ended, None)
+            self._transports[loop] = httpx.AsyncHTTPTransport(
+                verify=self.tls or False,
+                uds=None if self.tls else self.address,
+                socket_options=TCP_OPTIONS if self.tls else None,
+                limits=httpx.Limits(max_connections=None, max_keepalive_connections=32),
+            )
+        return self._transports[loop]
+
+    async def close(self) -> None:
+        if transport := self._transports.pop(asyncio.get_running_loop(), None):
+            await transport.aclose()
 
     async def prepare_tls(self) -> None:
         if self._token and self.tls and not self.tls.cert_store_stats()["x509"]:
@@ -55,7 +72,7 @@ class Endpoint:
         await self.prepare_tls()
         request.headers.update(self.headers)
         request.extensions = {"sni_hostname": SERVER_NAME, "timeout": {"connect": CONNECT_TIME_S}}
-        return await self.transport.handle_async_request(request)
+        return await self._find_transport().handle_async_request(request)
 
 
 def find_endpoints(

@@ -7,7 +7,17 @@ from base64 import b64decode
 from collections.abc import AsyncIterable
 
 from .errors import parse_error
-from .records import ExecEvent, ExecResult, Exit, Json, Output, Started, Stream
+from .records import (
+    ExecEvent,
+    ExecResult,
+    Exit,
+    Json,
+    Output,
+    Started,
+    Stream,
+    TurnInfo,
+    parse_record,
+)
 from .repeats import StreamProgress
 
 
@@ -23,6 +33,7 @@ class ExecProgress:
         # Voided output that the new run has not repeated yet. It only decides `_has_changed`.
         self._voided: dict[Stream, StreamProgress] = {}
         self._has_changed = False
+        self._is_replay = False
 
     def take_new(self, line: Json) -> list[ExecEvent]:
         match line["type"]:
@@ -42,6 +53,7 @@ class ExecProgress:
 
     def _take_start(self, line: Json) -> list[ExecEvent]:
         self._pid = line.get("pid")
+        self._is_replay = line.get("replayed", False)
         for progress in [*self._streams.values(), *self._voided.values()]:
             progress.rewind()
         if line.get("resumed") and self._streams:
@@ -52,7 +64,8 @@ class ExecProgress:
         self._streams = {"stdout": StreamProgress(), "stderr": StreamProgress()}
         output_changed = line.get("output_changed", False)
         self._has_changed |= output_changed
-        return [Started(self._pid, output_changed=output_changed)]
+        origin = {"replayed": self._is_replay, "resumed": line.get("resumed", False)}
+        return [Started(self._pid, output_changed=output_changed, **origin)]
 
     def _take_output(self, stream: Stream, line: Json) -> list[ExecEvent]:
         progress = self._streams[stream]
@@ -86,6 +99,8 @@ class ExecProgress:
             diverged=turn.get("diverged"),
             egress=tuple(turn.get("egress", ())),
             output_changed=has_changed or line.get("output_changed", False),
+            replayed=self._is_replay,
+            turn=parse_record(TurnInfo, turn),
         )
 
 
@@ -109,15 +124,5 @@ async def collect_result(events: AsyncIterable[ExecEvent], max_output: int | Non
             case Exit():
                 end = event
     stdout, stderr = map(bytes, kept.values())
-    truncated = end.truncated or is_cut
-    return ExecResult(
-        end.code,
-        end.timed_out,
-        truncated,
-        end.checkpoint,
-        stdout,
-        stderr,
-        diverged=end.diverged,
-        egress=end.egress,
-        output_changed=end.output_changed,
-    )
+    fields: Json = vars(end) | {"truncated": end.truncated or is_cut}
+    return ExecResult(**fields, stdout=stdout, stderr=stderr)

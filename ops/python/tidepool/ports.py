@@ -63,7 +63,8 @@ class PortForwarder:
         while True:
             async with retry:
                 try:
-                    return await request_upgrade(self._api.endpoints[0], path)
+                    endpoint = self._api.endpoints[0]
+                    return await self._api.watchdog.wait(endpoint, request_upgrade(endpoint, path))
                 except OSError as error:
                     raise UnavailableError(repr(error)) from error
 

@@ -12,13 +12,28 @@ from typing import Any, Literal, TypeVar
 T = TypeVar("T")
 Json = dict[str, Any]
 Stream = Literal["stdout", "stderr"]
+Resolution = Literal["repeat", "done"]
 
 _get_signature = cache(inspect.signature)
 
 
 def parse_record(record: Callable[..., T], fields: Json) -> T:
-    """Builds a record from JSON. Unknown fields are dropped, and absent ones are None."""
-    return record(**{name: fields.get(name) for name in _get_signature(record).parameters})
+    """Builds a record from JSON. Unknown fields are dropped, and absent ones have their default.
+
+    That is None for a field without a default.
+    """
+    known = _get_signature(record).parameters.values()
+    names = [one.name for one in known if one.name in fields or one.default is one.empty]
+    return record(**{name: fields.get(name) for name in names})
+
+
+def detail(default: T) -> T:
+    """Declares a field that does not count in comparisons, as in the releases that lack it."""
+    return field(default=default, kw_only=True, compare=False)
+
+
+def freeze_lists(fields: Json) -> Json:
+    return {name: tuple(v) if isinstance(v, list) else v for name, v in fields.items()}
 
 
 @dataclass(frozen=True)
@@ -62,6 +77,29 @@ class AttachedVolume:
 
 
 @dataclass(frozen=True)
+class WriteInfo:
+    number: int
+    time_ms: int
+    method: str
+    host: str
+    port: int
+    path: str
+    state: Literal["unknown", "answered", "not_sent", "deferred", "opaque"]
+    status: int | None
+    resolution: Resolution | None
+    unseen: bool | None
+    """The sandbox was restored to a state before this write, and has not repeated it."""
+    summary: str | None = None
+    """The operation and the subject that its query and body name."""
+    waiting: str | None = None
+    """Why it waits for a decision, if it does."""
+
+
+def parse_writes(writes: list[Json]) -> list[WriteInfo]:
+    return [parse_record(WriteInfo, write) for write in writes]
+
+
+@dataclass(frozen=True)
 class SandboxInfo:
     id: str
     name: str
@@ -80,6 +118,42 @@ class SandboxInfo:
     lifetime: Lifetime | None = None
     labels: dict[str, str] = field(default_factory=dict, hash=False)
     volumes: tuple[AttachedVolume, ...] = ()
+    lacks_processes: str | None = detail(None)
+    """Why the newest checkpoint has only the files, although processes lived."""
+    processes_lost: str | None = detail(None)
+    """Why the last restore on this host left processes behind."""
+    identity_lost: str | None = detail(None)
+    """Why restored processes may not recognise their files."""
+    programs_at_risk: str | None = detail(None)
+    """The programs that may go wrong after the last restore, with the reasons."""
+    oom_kills: int = detail(0)
+    """Processes that the kernel killed for lack of memory while the sandbox lived on."""
+    epoch: int | None = detail(None)
+    """It grows with each restore, rollback, move and failover."""
+    last_death: Json | None = detail(None)
+    arrival: Json | None = detail(None)
+    """How the sandbox came to its present host, after a move or a failover."""
+    limits: Json | None = detail(None)
+    memory_limit_raised: bool = detail(False)
+    checkpoint_bytes: int = detail(0)
+    isolation: Literal["container", "vm"] = detail("container")
+    durability: Literal["committed", "journaled"] = detail("committed")
+    skip_untouched_servers: bool = detail(False)
+    agent: str | None = detail(None)
+    domain: str | None = detail(None)
+    needs: tuple[str, ...] = detail(())
+    ignore: tuple[str, ...] = detail(())
+    not_covered: tuple[str, ...] = detail(())
+    """State that no checkpoint covers, such as a mounted directory of the host."""
+    retention_labels: dict[str, str] | None = detail(None)
+    services: tuple[Json, ...] = detail(())
+    waiting_writes: tuple[WriteInfo, ...] = detail(())
+    activity: Json | None = detail(None)
+
+    @property
+    def is_asleep(self) -> bool:
+        """The next call that needs the sandbox wakes it. Its `state` is `dead` until then."""
+        return self.asleep_since_ms is not None
 
     @property
     def needs_restore(self) -> bool:
@@ -91,7 +165,52 @@ def parse_sandbox(fields: Json) -> SandboxInfo:
     lifetime = fields.get("lifetime")
     volumes = tuple(parse_record(AttachedVolume, volume) for volume in fields.get("volumes", ()))
     parsed = {"lifetime": lifetime and parse_record(Lifetime, lifetime), "volumes": volumes}
-    return parse_record(SandboxInfo, {"labels": {}} | fields | parsed)
+    parsed["waiting_writes"] = tuple(parse_writes(fields.get("waiting_writes", [])))
+    return parse_record(SandboxInfo, freeze_lists(fields) | parsed)
+
+
+@dataclass(frozen=True)
+class RestoreInfo:
+    """The outcome of a fork, a rollback or a restore."""
+
+    sandbox: SandboxInfo
+    checkpoint: str
+    turn: int
+    processes_restored: int
+    processes_lost: str | None
+    """Why processes that lived at the checkpoint are missing."""
+    ready_for_ms: int | None
+    """The time for which a ready instance had waited. Its clocks have advanced by this time."""
+    salvaged: Json | None
+    """The losses of a checkpoint that lacked chunks."""
+    duration_ms: int
+    fetch_ms: int
+    fetched_bytes: int
+    contents_verified: bool = False
+    writes_not_undone: tuple[WriteInfo, ...] = ()
+
+
+def parse_restore(fields: Json) -> RestoreInfo:
+    writes = tuple(parse_writes(fields.get("writes_not_undone", [])))
+    parsed = {"sandbox": parse_sandbox(fields["sandbox"]), "writes_not_undone": writes}
+    return parse_record(RestoreInfo, fields | parsed)
+
+
+@dataclass(frozen=True)
+class TurnInfo:
+    """The turn that a command has ended."""
+
+    turn: int
+    key: str
+    command: str
+    started_ms: int
+    ended_ms: int
+    verdict: Literal["clean", "files", "processes", "full"]
+    record_bytes: int
+    stats: Json = field(hash=False, repr=False)
+    evidence: Json = field(hash=False, repr=False)
+    """The reasons for the verdict."""
+    checkpoint_follows: bool = False
 
 
 @dataclass(frozen=True)
@@ -150,6 +269,10 @@ class Started:
     pid: int | None
     output_changed: bool = field(default=False, kw_only=True)
     """The command goes on from a checkpoint, but prints other output than it had."""
+    replayed: bool = field(default=False, kw_only=True, compare=False)
+    """The command does not run: the recorded result of its key follows."""
+    resumed: bool = field(default=False, kw_only=True, compare=False)
+    """The command was started before, and goes on."""
 
 
 @dataclass(frozen=True)
@@ -175,6 +298,9 @@ class Exit:
     """Requests to the outside that were refused, replayed or left in doubt."""
     output_changed: bool = field(default=False, kw_only=True)
     """The command ran again, and its output does not begin with the output of the first run."""
+    replayed: bool = field(default=False, kw_only=True, compare=False)
+    """This is the recorded result of an earlier request with the same key."""
+    turn: TurnInfo | None = field(default=None, kw_only=True, compare=False)
 
 
 ExecEvent = Started | Output | Exit

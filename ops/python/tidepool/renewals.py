@@ -15,6 +15,8 @@ from .records import Json
 RENEWALS_PER_TTL = 3
 LONGEST_PAUSE_S = 300.0
 RETRY_PAUSE_S = 0.5
+# A renewal that takes longer than this share of the time to live goes to the next host too.
+PATIENCE_PER_TTL = 1 / 6
 
 _log = logging.getLogger("tidepool")
 
@@ -25,6 +27,10 @@ class Renewer:
     def __init__(self, api: Api) -> None:
         self._api = api
         self._tasks: dict[str, asyncio.Task[None]] = {}
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """A copy in another process renews nothing: that remains the creator's job."""
+        return Renewer, (self._api,)
 
     def begin(self, sandbox_id: str, lifetime: Json | None) -> None:
         """Keeps a sandbox alive that was just created or renewed, unless it never expires."""
@@ -62,8 +68,26 @@ class Renewer:
     async def _keep_renewing(self, sandbox_id: str, lifetime: Json | None) -> None:
         while lifetime:
             await asyncio.sleep(min(lifetime["ttl_s"] / RENEWALS_PER_TTL, LONGEST_PAUSE_S))
-            lifetime = await self._insist(sandbox_id)
+            lifetime = await self._race_hosts(sandbox_id, lifetime["ttl_s"] * PATIENCE_PER_TTL)
         self._tasks.pop(sandbox_id, None)
+
+    async def _race_hosts(self, sandbox_id: str, patience_s: float) -> Any:
+        """Adds a try at the next host while the earlier tries wait. The first result counts."""
+        tries: list[asyncio.Task[Any]] = []
+        try:
+            while True:
+                asked = self._api.endpoints[0]
+                tries.append(asyncio.create_task(self._insist(sandbox_id)))
+                limit_s = patience_s if len(tries) < len(self._api.endpoints) else None
+                done, _ = await asyncio.wait(
+                    tries, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED
+                )
+                if done:
+                    return done.pop().result()
+                self._api.skip_endpoint(asked)
+        finally:
+            for task in tries:
+                task.cancel()
 
     async def _insist(self, sandbox_id: str) -> Any:
         """Tries a renewal through outages of any length. Returns None if there can be none."""

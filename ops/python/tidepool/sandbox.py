@@ -3,16 +3,20 @@
 Programs get an `AsyncSandbox` from `AsyncClient`, or by forking another one.
 """
 
-from collections.abc import AsyncGenerator, Sequence
+import asyncio
+import logging
+import os
+from collections.abc import AsyncGenerator, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, suppress
-from typing import Any, Self, Unpack
+from typing import Any, Literal, Self, Unpack
 from urllib.parse import quote
 
-from .api import Api, make_key
+from .api import Api, RoomWait, choose_key
 from .commands import AsyncCommand, ExecOptions, build_request, stream_with_input
-from .egress import AsyncEgress, WriteInfo, WriteMode, parse_writes
-from .errors import CommandError, ConflictError, DeadSandboxError, NotFoundError, TidepoolError
+from .egress import AsyncEgress, EgressPolicy, WriteInfo, WriteMode
+from .errors import CommandError, ConflictError, DeadSandboxError, InvalidError, NotFoundError
 from .files import AsyncFiles
+from .forks import bind_key, make_forks, make_name, post_demanding, remove_forks
 from .logs import Log, LogEntry, LogOptions, fetch_page, follow_pages, parse_log
 from .output import collect_result
 from .patches import Patch, parse_patch
@@ -23,31 +27,23 @@ from .records import (
     Json,
     OnExpiry,
     ReadyInfo,
+    RestoreInfo,
     SandboxInfo,
     ServiceStatus,
+    parse_restore,
     parse_sandbox,
     parse_service,
 )
 from .renewals import Renewer
 
 
-def make_name(prefix: str) -> str:
-    return f"{prefix}-{make_key()[:12]}"
-
-
 class AsyncSandbox:
     """A sandbox on any host. The end of a `with` block removes it."""
 
-    def __init__(
-        self,
-        api: Api,
-        info: Json,
-        *,
-        contents_verified: bool = False,
-        renewer: Renewer | None = None,
-    ) -> None:
+    def __init__(self, api: Api, info: Json, *, renewer: Renewer | None = None) -> None:
         self._renewer = renewer or Renewer(api)
-        self._contents_verified = contents_verified
+        self._last_restore: RestoreInfo | None = None
+        self._entered_in: int | None = None
         self.id: str = info["id"]
         self.name: str = info["name"]
         self.files = AsyncFiles(api, self.id)
@@ -55,16 +51,27 @@ class AsyncSandbox:
         self._api = api
         self._url = f"sandboxes/{self.id}"
 
+    def __repr__(self) -> str:
+        return f"<AsyncSandbox {self.name} ({self.id[:8]})>"
+
     async def __aenter__(self) -> Self:
+        self._entered_in = os.getpid()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self.remove()
+        # A forked child that ends also leaves the blocks of its parent.
+        if self._entered_in in (None, os.getpid()):
+            await self.remove()
 
     @property
     def contents_verified(self) -> bool:
         """Whether the last fork, rollback or restore through this object has checked all files."""
-        return self._contents_verified
+        return bool(self._last_restore and self._last_restore.contents_verified)
+
+    @property
+    def last_restore(self) -> RestoreInfo | None:
+        """The outcome of the last fork, rollback or restore through this object."""
+        return self._last_restore
 
     async def describe(self) -> SandboxInfo:
         """Fetches the present state."""
@@ -179,16 +186,37 @@ class AsyncSandbox:
         writes: WriteMode | None = None,
         verify: bool = False,
         host: str | None = None,
+        key: str | None = None,
+        wait: float | None = None,
+        files_only: bool = False,
+        stopped: bool = False,
+        cpus: float | None = None,
+        egress: EgressPolicy | None = None,
+        isolation: Literal["container", "vm"] | None = None,
     ) -> "AsyncSandbox":
         """Starts a copy of the present state, or of a checkpoint, on `host` or where it fits.
 
         With `writes="reject"`, the copy changes nothing outside. With `verify`, all files and
         memory of the checkpoint are first read and checked, and damage raises.
+
+        `key` and `wait` are as in `create`. `files_only` leaves the processes out. A `stopped` copy
+        waits for `restore`. `cpus`, `egress` and `isolation` replace the parent's settings; another
+        isolation needs `files_only`.
         """
-        made = await self._post(
-            "fork", writes, verify, host, name=name or make_name("fork"), checkpoint=checkpoint
-        )
-        return self._open_fork(made)
+        name = name or make_name("fork", key and f"{self.id} {key}")
+        fields: Json = {"name": name, "checkpoint": checkpoint}
+        wishes: Json = {"writes": writes, "verify": verify, "files_only": files_only}
+        wishes |= {"stopped": stopped, "egress": egress, "isolation": isolation}
+        wishes["cpu_millis"] = None if cpus is None else round(cpus * 1000)
+        fields["key"] = bind_key(key, fields | wishes)
+        room = RoomWait(wait)
+
+        async def make_one() -> list[Json]:
+            url = f"{self._url}/fork"
+            return [await post_demanding(self._api, url, fields, wishes | {"host": host}, room)]
+
+        [fork] = await self._open_forks(name, make_one(), room, has_key=bool(key))
+        return fork
 
     async def fork_many(
         self,
@@ -198,22 +226,31 @@ class AsyncSandbox:
         checkpoint: str | None = None,
         writes: WriteMode | None = None,
         verify: bool = False,
+        key: str | None = None,
+        wait: float | None = None,
+        files_only: bool = False,
+        names: Sequence[str] = (),
     ) -> "list[AsyncSandbox]":
-        """Starts the copies `NAME-1` to `NAME-count` across the hosts: all of them, or none."""
+        """Starts the copies `NAME-1` to `NAME-count` across the hosts: all of them, or none.
+
+        The first copies take the `names` instead. The other options are as in `fork`. A `key` needs
+        a `checkpoint`, and keeps the copies of a call that fails for the next call with that key.
+        """
         if checkpoint is None:
+            if key:
+                raise InvalidError("with a key, name the checkpoint, so that all forks share it")
             # Otherwise a retry could make the remaining forks from a newer state.
             with suppress(DeadSandboxError):
                 checkpoint = await self.checkpoint()
-        name = name or make_name("fork")
-        result = await self._post(
-            "forks", writes, verify, name=name, count=count, checkpoint=checkpoint
-        )
-        forks = [self._open_fork(made) for made in result["made"]]
-        if failed := result["failed"]:
-            for fork in forks:
-                await fork.remove()
-            raise TidepoolError(f"{len(failed)} of {count} forks failed: {failed[0]['reason']}")
-        return sorted(forks, key=lambda fork: (len(fork.name), fork.name))
+        name = name or make_name("fork", key and f"{self.id} {key}")
+        batch: Json = {"name": name, "count": count, "checkpoint": checkpoint}
+        if names:
+            batch["names"] = list(names)
+        wishes: Json = {"writes": writes, "verify": verify, "files_only": files_only}
+        batch["key"] = bind_key(key, batch | wishes)
+        room = RoomWait(wait)
+        making = make_forks(self._api, self._url, batch, wishes, room, keeps_part=bool(key))
+        return await self._open_forks(name, making, room, has_key=bool(key))
 
     async def keep_ready(
         self,
@@ -233,28 +270,52 @@ class AsyncSandbox:
         info = await self._api.call("POST", url, json=request)
         return ReadyInfo(info["checkpoint"], info["forks"], info["rollback"], info.get("shortfall"))
 
-    async def rollback(self, checkpoint: str, *, verify: bool = False) -> list[WriteInfo]:
+    async def rollback(
+        self,
+        checkpoint: str,
+        *,
+        verify: bool = False,
+        files_only: bool = False,
+        key: str | None = None,
+    ) -> list[WriteInfo]:
         """Takes files and processes back to a checkpoint: an id, or a turn as `@N`.
 
-        Returns the recorded writes to the outside that this cannot undo. `verify` is as in `fork`.
+        Returns the recorded writes to the outside that this cannot undo. With your own `key`, the
+        rollback happens once even if your program starts again. The rest is as in `fork`.
         """
         if not isinstance(checkpoint, str):
             raise TypeError(f'name a checkpoint by its id or as "@N", not as {checkpoint!r}')
-        restored = await self._post("rollback", verify=verify, checkpoint=checkpoint)
-        self._contents_verified = restored.get("contents_verified", False)
-        return parse_writes(restored.get("writes_not_undone", []))
+        fields = {"checkpoint": checkpoint, "key": choose_key(key)}
+        wishes = {"verify": verify, "files_only": files_only}
+        restored = await post_demanding(self._api, f"{self._url}/rollback", fields, wishes)
+        return list(self._note_restore(restored).writes_not_undone)
 
-    async def restore(self, *, verify: bool = False) -> None:
-        """Starts a stopped or killed sandbox from its newest checkpoint. A running one runs on.
+    async def restore(
+        self,
+        *,
+        verify: bool = False,
+        checkpoint: str | None = None,
+        files_only: bool = False,
+        force: bool = False,
+        salvage: bool = False,
+        key: str | None = None,
+    ) -> None:
+        """Starts a stopped or killed sandbox from a checkpoint, by default from its newest.
 
-        `verify` is as in `fork`. With it, a running sandbox raises, since nothing is checked.
+        A running sandbox runs on. With any option it raises instead, unless `force` replaces it.
+        `salvage` restores the files that remain of a checkpoint which lacks chunks. The rest is as
+        in `rollback`.
         """
+        wishes = {"verify": verify, "checkpoint": checkpoint, "files_only": files_only}
+        wishes |= {"force": force, "salvage": salvage}
+        fields = {"key": choose_key(key)}
         try:
-            restored = await self._post("restore", verify=verify)
-            self._contents_verified = restored.get("contents_verified", False)
+            restored = await post_demanding(self._api, f"{self._url}/restore", fields, wishes)
         except ConflictError:
-            if verify or (await self.describe()).needs_restore:
+            if key or any(wishes.values()) or (await self.describe()).needs_restore:
                 raise
+        else:
+            self._note_restore(restored)
 
     async def renew(self, *, ttl: int | None = None, on_expiry: OnExpiry | None = None) -> None:
         """Begins the time to live anew, and lets this client renew it from now on.
@@ -275,7 +336,7 @@ class AsyncSandbox:
         """Raises limits, and keeps the processes. Only `cpus` can also be lowered."""
         limits = {"memory_bytes": memory_bytes, "disk_bytes": disk_bytes, "pids": pids}
         limits["cpu_millis"] = None if cpus is None else round(cpus * 1000)
-        info = await self._api.call("POST", f"{self._url}/resize", final="no_room", json=limits)
+        info = await self._api.call("POST", f"{self._url}/resize", room=RoomWait(0), json=limits)
         return parse_sandbox(info)
 
     async def sleep(self) -> None:
@@ -297,22 +358,27 @@ class AsyncSandbox:
         url = f"{self._url}/services/{quote(service, safe='')}/{action}"
         return parse_service(await self._api.call("POST", url, needs=self.id))
 
-    def _open_fork(self, made: Json) -> "AsyncSandbox":
-        verified = made.get("contents_verified", False)
-        info = made["sandbox"]
-        self._renewer.begin(info["id"], info.get("lifetime"))
-        return AsyncSandbox(self._api, info, contents_verified=verified, renewer=self._renewer)
+    async def _open_forks(
+        self, name: str, making: Coroutine[Any, Any, list[Json]], room: RoomWait, *, has_key: bool
+    ) -> "list[AsyncSandbox]":
+        async def abandon(task: asyncio.Task[list[Json]]) -> None:
+            room.give_up()
+            made = await task
+            # With its key, the caller can still get the forks, and may have got them before.
+            if not has_key:
+                await remove_forks(self._api, made)
 
-    async def _post(
-        self,
-        action: str,
-        writes: WriteMode | None = None,
-        verify: bool = False,
-        host: str | None = None,
-        **fields: object,
-    ) -> Any:
-        wishes = {"writes": writes, "verify": verify, "host": host}
-        demands = {name: value for name, value in wishes.items() if value}
-        # At the plain route, an older host would skip the check, or make a fork that may write.
-        url = f"{'strict/' if demands else ''}{self._url}/{action}"
-        return await self._api.call("POST", url, json={**fields, **demands, "key": make_key()})
+        forks = []
+        for made in await self._api.orphans.guard(name, making, abandon):
+            info = made["sandbox"]
+            self._renewer.begin(info["id"], info.get("lifetime"))
+            forks.append(AsyncSandbox(self._api, info, renewer=self._renewer))
+            forks[-1]._note_restore(made)
+        return forks
+
+    def _note_restore(self, fields: Json) -> RestoreInfo:
+        self._last_restore = restored = parse_restore(fields)
+        if restored.processes_lost:
+            message = "sandbox %s has its files, but not its processes: %s"
+            logging.getLogger("tidepool").warning(message, self.name, restored.processes_lost)
+        return restored

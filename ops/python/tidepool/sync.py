@@ -13,7 +13,7 @@ from .client import RETRY_TIME_S, AsyncClient
 from .commands import AsyncCommand
 from .egress import AsyncEgress
 from .files import AsyncFiles
-from .records import FileEvent
+from .records import FileEvent, RestoreInfo
 from .sandbox import AsyncSandbox
 from .volumes import AsyncVolume
 
@@ -124,16 +124,25 @@ class Sandbox(Wrapper[AsyncSandbox]):
         self.files = Files(inner.files)
         self.egress = Egress(inner.egress)
 
+    def __repr__(self) -> str:
+        return f"<Sandbox {self.name} ({self.id[:8]})>"
+
     def __enter__(self) -> Self:
+        wait_for(self._inner.__aenter__())
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.remove()
+        wait_for(self._inner.__aexit__())
 
     @property
     def contents_verified(self) -> bool:
         """Whether the last fork, rollback or restore through this object has checked all files."""
         return self._inner.contents_verified
+
+    @property
+    def last_restore(self) -> RestoreInfo | None:
+        """The outcome of the last fork, rollback or restore through this object."""
+        return self._inner.last_restore
 
     describe = block(AsyncSandbox.describe)
     exec = block(AsyncSandbox.exec)

@@ -25,8 +25,8 @@ from .. import (
     Project,
 )
 from ..egress import EgressPolicy
+from ..forks import make_name
 from ..records import Json
-from ..sandbox import make_name
 from . import MAX_OUTPUT_BYTES, TTL_S
 from .harbor_compose import ComposeTask, read_task
 

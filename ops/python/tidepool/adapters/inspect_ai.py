@@ -25,8 +25,8 @@ from inspect_ai.util import SandboxEnvironmentLimits as Limits
 from pydantic import BaseModel, TypeAdapter
 
 from .. import AsyncClient, AsyncSandbox, InvalidError, UnavailableError
+from ..forks import make_name
 from ..records import Json
-from ..sandbox import make_name
 from . import TTL_S, adopt_sandbox
 from .compose import (
     Service,

@@ -15,7 +15,7 @@ from pydantic import BaseModel
 
 from .. import Client, InvalidError, Sandbox
 from ..blocking import is_loop_thread
-from ..sandbox import make_name
+from ..forks import make_name
 from . import MAX_OUTPUT_BYTES, TTL_S, merge_output
 
 SUBMIT_LINE = "COMPLETE_TASK_AND_SUBMIT_FINAL_OUTPUT"

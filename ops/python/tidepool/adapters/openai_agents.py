@@ -15,7 +15,7 @@ from agents.sandbox.types import ExecResult, ExposedPortEndpoint, User
 from agents.sandbox.util.tar_utils import validate_tar_bytes
 
 from .. import AsyncClient, AsyncFiles, AsyncSandbox, NotFoundError
-from ..sandbox import make_name
+from ..forks import make_name
 from . import MAX_OUTPUT_BYTES, TTL_S, adopt_sandbox
 
 

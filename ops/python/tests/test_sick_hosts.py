@@ -1,0 +1,129 @@
+"""The client's reaction to hosts that hang, are cut off or are full, against scripted hosts."""
+
+import asyncio
+import json
+from collections import Counter
+from contextlib import AsyncExitStack, suppress
+
+import pytest
+
+from tidepool import AsyncClient, UnavailableError, watchdog
+
+HANGS = None
+SANDBOX = {"id": "a", "name": "a"}
+UNAVAILABLE = 503, {"kind": "unavailable", "message": "no", "reason": "host_unavailable"}
+NO_ROOM = 503, {"kind": "unavailable", "message": "full", "reason": "no_room"}
+ABSENT = 404, {"kind": "not_found", "message": "absent"}
+
+
+class ScriptedHost:
+    """`answer` gives a status and a body for the last word of a path, or `HANGS`."""
+
+    def __init__(self, answer):
+        self.answer, self.asked, self.bodies = answer, Counter(), []
+
+    async def serve(self, reader, writer):
+        with suppress(asyncio.IncompleteReadError, ConnectionError):
+            head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
+            if length := head.partition("content-length: ")[2].partition("\r")[0]:
+                self.bodies.append(await reader.readexactly(int(length)))
+            word = head.split()[1].partition("?")[0].rpartition("/")[2]
+            self.asked[word] += 1
+            if asyncio.iscoroutine(answer := self.answer(word)):
+                answer = await answer
+            if answer is HANGS:
+                await reader.read()
+            else:
+                status, body = answer
+                writer.write(f"HTTP/1.0 {status} X\r\n\r\n{json.dumps(body)}".encode())
+        writer.close()
+
+
+@pytest.fixture
+async def connect(tmp_path, monkeypatch):
+    for name, seconds in {"QUIET_TIME_S": 0.01, "PROBE_TIME_S": 0.3, "MIN_PATIENCE_S": 0}.items():
+        monkeypatch.setattr(watchdog, name, seconds)
+    async with AsyncExitStack() as stack:
+
+        async def connect_to(*hosts, retry_for=200):
+            paths = [str(tmp_path / str(number)) for number in range(len(hosts))]
+            for host, path in zip(hosts, paths, strict=True):
+                stack.callback((await asyncio.start_unix_server(host.serve, path)).close)
+            return await stack.enter_async_context(AsyncClient(paths, retry_for=retry_for))
+
+        yield connect_to
+
+
+@pytest.mark.parametrize("readiness", [HANGS, UNAVAILABLE], ids=["hung", "cut-off"])
+async def test_request_leaves_a_sick_host_for_a_working_one(connect, readiness):
+    sick = ScriptedHost(lambda word: readiness if word == "readyz" else HANGS)
+    client = await connect(sick, ScriptedHost(lambda _: (200, SANDBOX)))
+    assert [(await client.get("a")).name for _ in range(2)] == ["a", "a"]
+    assert sick.asked["a"] == 1
+
+
+async def test_silence_of_the_only_host_ends_the_call(connect):
+    host = ScriptedHost(lambda _: HANGS)
+    with pytest.raises(UnavailableError, match="hangs"):
+        await (await connect(host, retry_for=0.5)).get("a")
+    assert host.asked["a"] == 1
+
+
+@pytest.mark.parametrize(
+    ("probes", "other_probes"),
+    [
+        pytest.param({"readyz": (200, "ok")}, (200, "ok"), id="healthy"),
+        pytest.param({"readyz": UNAVAILABLE, "absent": ABSENT}, (200, "ok"), id="draining"),
+        pytest.param({"readyz": UNAVAILABLE, "absent": UNAVAILABLE}, UNAVAILABLE, id="no-store"),
+    ],
+)
+async def test_long_request_stays_unless_another_host_is_better(
+    connect, monkeypatch, probes, other_probes
+):
+    monkeypatch.setattr(watchdog, "PROBE_TIME_S", 200)
+    was_probed_often = asyncio.Event()
+
+    async def answer(word):
+        if host.asked["readyz"] > 2:
+            was_probed_often.set()
+        if word in probes:
+            return probes[word]
+        await was_probed_often.wait()
+        return 200, SANDBOX
+
+    host, other = ScriptedHost(answer), ScriptedHost(lambda _: other_probes)
+    assert (await (await connect(host, other)).get("a")).name == "a"
+    assert (host.asked["a"], other.asked["a"]) == (1, 0)
+
+
+async def test_renewal_goes_to_the_next_host_before_any_probe(connect, monkeypatch):
+    monkeypatch.setattr(watchdog, "QUIET_TIME_S", 1000)
+    is_renewed = asyncio.Event()
+    made = SANDBOX | {"lifetime": {"ttl_s": 1, "on_expiry": "remove", "renewed_ms": 0}}
+    sick = ScriptedHost(lambda word: HANGS if word == "renew" else (200, made))
+    client = await connect(sick, ScriptedHost(lambda _: is_renewed.set() or (200, made)))
+    await client.create("image", ttl=1, on_expiry="remove")
+    await is_renewed.wait()
+    assert sick.asked["renew"] == 1
+
+
+@pytest.mark.parametrize("wait", [0, 200])
+async def test_forks_wait_for_room_or_name_its_lack(connect, wait):
+    def answer(word):
+        first, second = ({"sandbox": {"id": name, "name": name}} for name in ["f-1", "f-2"])
+        if word == "forks":
+            return 200, {"made": [second], "failed": [{"name": "f-1", "reason": "full"}]}
+        if word == "fork":
+            return (200, first) if host.asked[word] > 3 else NO_ROOM
+        return 200, SANDBOX
+
+    host = ScriptedHost(answer)
+    parent = await (await connect(host, retry_for=0)).get("a")
+    forking = parent.fork_many(2, name="f", checkpoint="@1", wait=wait)
+    if wait:
+        assert [fork.name for fork in await forking] == ["f-1", "f-2"]
+    else:
+        with pytest.raises(UnavailableError) as raised:
+            await forking
+        assert raised.value.reason == "no_room"
+    assert host.asked["f-2"] == (0 if wait else 1), "a failure removes the other forks"

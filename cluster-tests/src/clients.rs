@@ -25,7 +25,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::cleanup::remove_all_but_the_image;
-use crate::network::{ip, raise_priority, run_in, spawn_in};
+use crate::network::{ip, run_in, spawn_in};
 use crate::output::{EXIT_NOT_FOUND, id_of};
 use crate::pool::{Lendable, Loan};
 use crate::{Fleet, issue_certificate, program, wait_until};
@@ -50,7 +50,6 @@ pub fn pass_on_shared_cluster(command: &mut Command) {
     let Some(loan) = Loan::take("cluster") else {
         return assert!(run_client(command).success());
     };
-    raise_priority();
     let access: Access = serde_json::from_value(loan.description.clone()).expect("a cluster");
     let status = access.spawn_client(command).0.wait().expect("it ends");
     access.print_warnings_after(status);

@@ -14,8 +14,6 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::run_command;
 
-/// The niceness of the tests with several hosts.
-const CLUSTER_NICENESS: i32 = -7;
 /// Counts the networks of this process, to give their namespaces unique names.
 static NETWORKS: AtomicU32 = AtomicU32::new(0);
 
@@ -28,7 +26,6 @@ pub struct TestNetwork {
 impl TestNetwork {
     /// Creates hosts with these numbers, below 255.
     pub fn new(hosts: impl IntoIterator<Item = u64>) -> Self {
-        raise_priority();
         let n = NETWORKS.fetch_add(1, Relaxed);
         let network = Self {
             tag: format!("tp{}c{n}", std::process::id()),
@@ -133,14 +130,6 @@ impl Drop for TestNetwork {
             let _ = Command::new("ip").args(["netns", "del", &name]).output();
         }
     }
-}
-
-/// Lets the calling thread and all that it starts go before the tests of single hosts.
-///
-/// Even an idle cluster uses a quarter of a CPU, so a cluster that waits for its turn costs most.
-pub fn raise_priority() {
-    // Without the right to do so, the test only takes longer.
-    let _ = rustix::process::setpriority_process(None, CLUSTER_NICENESS);
 }
 
 /// Returns the address of a host.

@@ -11,7 +11,6 @@ use serde_json::Value;
 use tidepool_cluster_tests::clients::{
     ChildGuard, issue_loopback_certificate, pass_on_shared_cluster, run_lean_client,
 };
-use tidepool_cluster_tests::network::raise_priority;
 use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, SharedHost, TestHost, run_command, wait_until};
 
@@ -79,7 +78,6 @@ fn filtered_sandboxes_keep_to_rules_hide_secrets_and_write_once() {
 
 #[test]
 fn teams_stay_apart_on_a_cluster_whose_sandboxes_sleep_and_whose_hosts_restart() {
-    raise_priority();
     let mut suite = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/teams/test"));
     suite.arg(tidepool_cluster_tests::program("tidepool-host").with_file_name(""));
     assert!(suite.status().unwrap().success());

@@ -81,16 +81,18 @@ fn write_ledger(host: &TestHost) {
 
 #[test]
 fn rows_and_sleepers_of_the_last_release_open_whole() {
-    check_rows_and_sleepers(LAST);
+    check_rows_and_sleepers(LAST, &["/v2/?time=2"]);
 }
 
 #[test]
 #[ignore = "builds another release: ops/test --long"]
 fn rows_and_sleepers_of_the_fourth_release_open_whole() {
-    check_rows_and_sleepers(FOURTH);
+    // An unseen write of 0.4 holds back its whole host.
+    check_rows_and_sleepers(FOURTH, &["/v2/?time=2", "/another/path"]);
 }
 
-fn check_rows_and_sleepers(release: &str) {
+/// The release's unseen write must hold back the writes to `held_paths`.
+fn check_rows_and_sleepers(release: &str, held_paths: &[&str]) {
     let network = TestNetwork::new([HOST, SERVER]);
     let listener = run_in(&network.open(SERVER).unwrap(), || {
         TcpListener::bind((ip(SERVER), 80))
@@ -108,7 +110,7 @@ fn check_rows_and_sleepers(release: &str) {
     upgrade_daemon(&mut host);
     assert_eq!(LISTINGS.map(|line| run_line(&host, line)), listed);
     check_team(&host, &tokens);
-    for path in ["/v2/?time=2", "/another/path"] {
+    for path in held_paths {
         let response = pay(&host, path);
         assert!(response.contains("may repeat write 1"), "{response}");
     }

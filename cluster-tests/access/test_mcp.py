@@ -76,7 +76,10 @@ def test_commands_and_files_keep_to_their_limits_and_keys(member, box, url):
         assert run("echo x >>/n; wc -l </n; echo no >&2; [[ a = b ]]", key="once") == first
         keyed = {"sandbox": box, "path": "/keyed", "key": "write"}
         assert "warnings" not in tools.call("write_file", **keyed, content="one")
-        assert "NOT" in tools.call("write_file", **keyed, content="two")["warnings"][0]
+        with refused("other content"):
+            tools.call("write_file", **keyed, content="two")
+        run("echo changed >/keyed")
+        assert "NOT" in tools.call("write_file", **keyed, content="one")["warnings"][0]
         late = run("echo x >>/n; wc -l </n; echo no >&2; [[ a = b ]]", key="once")
         assert "nothing ran now" in late["warnings"][0]
         assert "not UTF-8" in run(r"printf '\377'")["warnings"][0]
@@ -96,12 +99,26 @@ def test_commands_and_files_keep_to_their_limits_and_keys(member, box, url):
             tools.call("create_sandbox", name="x", image=IMAGE, mounts=["/:/host"])
 
 
-def test_cancelled_call_ends_its_command(member, box):
-    with member.open_stdio(mode="legacy") as tools:
+@pytest.mark.parametrize("transport", ["stdio", "http"])
+def test_cancelled_call_ends_its_command(member, box, url, transport):
+    over_http = open_http(url, member.token, mode="legacy")
+    with over_http if transport == "http" else member.open_stdio(mode="legacy") as tools:
         call = tools.start("run_command", sandbox=box, command="sleep 1000", timeout_s=1000)
         wait_until("it runs", lambda: member.ask(f"command list {box}"))
         call.cancel()
         wait_until("it ends", lambda: member.ask(f"command list {box}") == [])
+
+
+def test_edit_that_does_not_fit_leaves_the_file_as_it_was(member):
+    member.ask(f"sandbox create full {IMAGE} --disk 20M")
+    with member.open_stdio() as tools:
+        fill = "seq 100000 >/a; cat /dev/zero >/fill"
+        tools.call("run_command", sandbox="full", command=fill)
+        edit = {"path": "/a", "old_text": "\n50000\n", "new_text": "x" * 1_000_000}
+        with refused("No space.*as it was"):
+            tools.call("edit_file", sandbox="full", **edit)
+        compared = tools.call("run_command", sandbox="full", command="seq 100000 | cmp - /a")
+        assert compared["exit_code"] == 0
 
 
 def test_server_acts_only_for_the_token_of_a_team(member, url):

@@ -1,12 +1,10 @@
 """The part that returns to one checkpoint again and again, by forks and by rollbacks."""
 
-from launcher import wait_until
 from machine import BenchError, now_ms
 from part import Part
 from workload import Heap, Server
 
-# The second request begins a series, so the third is the first that finds a ready instance.
-COLD_STARTS = 2
+COLD_STARTS = 1
 READY_STARTS = 3
 
 
@@ -26,7 +24,8 @@ def time_series(part: Part, parent: Server, action: str, checkpoint: str) -> Non
     for number in range(COLD_STARTS + READY_STARTS):
         is_ready = number >= COLD_STARTS
         if is_ready:
-            wait_until("an instance is ready", lambda: bool(api.work(stock, {})[field]))
+            # An instance that nobody has asked for would be gone before the host is calm.
+            api.work(stock, {field: 1 if is_fork else True})
         part.wait_for_calm(api)
         began_ms = now_ms()
         result = api.work(f"{url}/{action}", request)

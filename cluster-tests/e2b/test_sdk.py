@@ -85,6 +85,21 @@ def test_input_and_kill_work_beside_a_process_that_cannot_be_saved(sandbox):
     assert reader.kill()
 
 
+@pytest.mark.parametrize("create", ["killed"], indirect=True)
+def test_metadata_tells_of_lost_processes(create):
+    label = {"episode": str(time.time())}
+    box = create(metadata=label)
+    sandbox = box.sandbox
+    start(sandbox, f"python3 -c '{TRACED}'")
+    sandbox.commands.run("until [ -e traced ]; do sleep 0.02; done")
+    assert "processes_lost" not in str(sandbox.get_info().metadata)
+    box.streaming().commands.run("true")
+    [listed] = Sandbox.list(SandboxQuery(metadata=label)).next_items()
+    for info in [sandbox.get_info(), listed]:
+        incidents = json.loads(info.metadata["tidepool.incidents"])
+        assert [one["kind"] for one in incidents if one["masked"]] == ["processes_lost"]
+
+
 def test_commands_run_once_while_kills_come_at_any_moment(box):
     def kill_often():
         for tenths in range(8):
@@ -248,6 +263,9 @@ def test_sandboxes_are_shown_listed_and_measured(create):
     label = {"run & name": f"50% {time.time()}"}
     old, box = create(metadata=label), create(metadata=label, memory_mb=256)
     info = box().get_info()
+    # The death of its host has added this key.
+    if box.has_faults:
+        info.metadata.pop("tidepool.incidents", None)
     assert (info.template_id, info.metadata, info.memory_mb) == ("small", label, 256)
     assert info.end_at - info.started_at >= timedelta(hours=1)
     pages = box().list(SandboxQuery(metadata=label), limit=1)

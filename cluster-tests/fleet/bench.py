@@ -8,6 +8,7 @@ parts:
   storm    a third of many hosts dies; `storm_ratio` needs `failover` too
   memory   a burst of creations asks one host, and the sandboxes grow to 80 % of the memory
   rewards  graded episodes while hosts die and are replaced, beside plain containers
+  episodes worker processes run episodes through the Python client, under five kinds of faults
 """
 
 import argparse
@@ -26,22 +27,24 @@ from machine import BenchError, say
 from options import choose_from, choose_programs, find_directory
 
 from cluster import run_cluster
+from episodes import find_interpreter, measure_episodes
 from launcher import isolate_network, remove_directory
 from memory import measure_memory
 from rewards import measure_rewards
 from storms import Figures, add_sandboxes, measure_starts, measure_storm, measure_turns
 
 OPS = Path(__file__).resolve().parents[2] / "ops"
-PARTS = ["starts", "failover", "storm", "memory", "rewards"]
+PARTS = ["starts", "failover", "storm", "memory", "rewards", "episodes"]
 FEW_HOSTS = 3
 # Each option with its default, its least value and its meaning.
 SIZES = {
     "--sandboxes": (480, 3, "in starts, failover and storm"),
     "--hosts": (24, 3, "in storm"),
     "--burst": (24, 9, "the sandboxes in memory"),
-    "--host-mib": (512, 64, "the memory of each host in memory"),
+    "--host-mib": (512, 64, "the memory of each host in memory and episodes"),
     "--episodes": (300, 1, "in rewards"),
-    "--death-every": (20, 1, "the seconds between two deaths in rewards"),
+    "--worker-episodes": (1000, 1, "in episodes"),
+    "--death-every": (20, 1, "the seconds between two faults in rewards and episodes"),
 }
 
 
@@ -55,6 +58,7 @@ def parse_options() -> argparse.Namespace:
     text = "has tidepool-host and tidepool-store, of 0.4 or later [default: builds them]"
     add("--binaries", type=find_directory, metavar="DIR", required=True, help=text)
     add("--logs", type=find_directory, metavar="DIR", help="gets the logs of the daemons")
+    add("--ray", action="store_true", help="the workers of episodes are those of Ray")
     for flag, (default, _, text) in SIZES.items():
         add(flag, type=int, default=default, metavar="N", help=f"{text} [default: {default}]")
     options = parser.parse_args()
@@ -68,12 +72,15 @@ def parse_options() -> argparse.Namespace:
 
 def measure(part: str, options: argparse.Namespace, directory: Path, root: Path) -> Figures:
     hosts = options.hosts if part == "storm" else FEW_HOSTS
-    limits = [f"--total-memory={options.host_mib}MiB"] if part == "memory" else []
+    is_limited = part in ("memory", "episodes")
+    limits = [f"--total-memory={options.host_mib}MiB"] if is_limited else []
     with run_cluster(options.binaries, directory, root, hosts, *limits) as cluster:
         if part == "memory":
             figures = measure_memory(cluster, options.burst, options.host_mib)
         elif part == "rewards":
             figures = measure_rewards(cluster, root, options.episodes, options.death_every)
+        elif part == "episodes":
+            figures = measure_episodes(cluster, options)
         elif part == "storm":
             add_sandboxes(cluster, 0, options.sandboxes)
             measure_turns(cluster)
@@ -115,6 +122,8 @@ def main() -> int:
         raise BenchError("the benchmark runs sandboxes, so it needs root")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     root = Path(subprocess.check_output([OPS / "rootfs", "lean"], text=True).strip())
+    if "episodes" in options.parts:
+        options.interpreter = find_interpreter(options.ray)
     choose_programs()
     isolate_network()
     figures, errors = run_parts(options, root)

@@ -42,6 +42,7 @@ class Cluster:
     def __init__(self, binaries: Path, directory: Path, options: list[str]) -> None:
         self.binaries, self.directory = binaries, directory
         self.living: dict[str, Api] = {}
+        self.store_pids: list[int] = []
         self._options = options
         self._addresses: dict[str, str] = {}
         self._turns = itertools.count()
@@ -60,16 +61,17 @@ class Cluster:
             argv += [f"--listen={address}", f"--secret={secret}"]
             argv += [f"--peers={peer}" for peer in addresses]
             # The hosts wait for their store.
-            self._daemons.enter_context(run_daemon(place / "log", lambda: True, *argv))
+            node = run_daemon(place / "log", lambda: True, *argv)
+            self.store_pids.append(self._daemons.enter_context(node))
         self._options = [*self._options, f"--store-secret={secret}", f"--domain-key={key}"]
         self._options += ["--registries=none", *(f"--store={node}" for node in addresses)]
 
     def add_host(self) -> None:
         name = f"host-{len(self._addresses)}"
         self._addresses[name] = choose_address()
-        self._start_host(name)
+        self.start_host(name)
 
-    def _start_host(self, name: str) -> None:
+    def start_host(self, name: str) -> None:
         own = [f"--host-name={name}", f"--listen={self._addresses[name]}"]
         host = start_host(self.binaries, self.directory / name, *own, *self._options)
         self.living = self.living | {name: self._daemons.enter_context(host)}
@@ -123,7 +125,7 @@ class Cluster:
             if not self.living:
                 return
             run_all(self.remove, [info["id"] for info in self.list_sandboxes()])
-            run_all(self._start_host, self._addresses.keys() - self.living.keys(), 4)
+            run_all(self.start_host, self._addresses.keys() - self.living.keys(), 4)
             instances = "*/state/run/sandboxes/*"
             wait_until("no instance is left", lambda: not any(self.directory.glob(instances)))
 

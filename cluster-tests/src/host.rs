@@ -383,6 +383,8 @@ impl TestHost {
         command
             // It would override the socket, and send the command to a real cluster.
             .env_remove("TIDEPOOL_HOSTS")
+            // Without a cache, the command knows only the hosts that a test names.
+            .env("XDG_CACHE_HOME", "/dev/null")
             .arg("--socket")
             .arg(self.socket())
             .arg("--json")

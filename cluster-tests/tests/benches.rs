@@ -117,14 +117,17 @@ fn fleet_bench_starts_sandboxes_and_loses_a_host() {
     bench.args(["fleet", "--binaries"]);
     bench.arg(program("tidepool-host").with_file_name(""));
     let mut options = "--sandboxes=6 --hosts=3 --burst=9 --host-mib=128 --episodes=2".to_owned();
+    options += " --worker-episodes=3";
     let mut figures = "start_cpu_ratio starts_per_s turns_per_s one_host_orphans".to_owned();
+    figures += " worker_episodes";
     if is_long_run() {
         options += " --death-every=2";
         figures += " storm_ratio restores_per_orphan spread_ratio episodes";
     } else {
-        options += " --parts=failover";
+        options += " --parts=failover,episodes";
     }
     let report = run_command(bench, &options, &figures);
+    assert_eq!(report["unmasked_wrong_rewards"], 0);
     if is_long_run() {
         assert_eq!(report["wrong_rewards"], 0);
     }

@@ -63,5 +63,6 @@ fn command_that_is_lost_with_its_processes_does_not_run_again() {
     assert_eq!(again.code, 128 + 9, "{again:?}");
     let again: Value = serde_json::from_str(&again.stdout).unwrap();
     assert_eq!(again["replayed"], true, "{again}");
+    assert_eq!(again["turn"]["masked"], true, "{again}");
     assert_eq!(stdout_of(&host.exec("a", "cat /root/log")), "began\n");
 }

@@ -18,6 +18,7 @@ mod forks;
 mod groups;
 mod identity;
 mod images;
+mod incidents;
 mod isolation;
 mod journal;
 mod lifecycle;

@@ -79,6 +79,28 @@ static __always_inline u32 judge_device(struct file *file)
 	return BPF_CORE_READ(file, f_inode, i_rdev) >> 20 == MEMORY_MAJOR ? NONE : BY_STREAM;
 }
 
+// Commands and servers may read the entries of their own side, the kernel's settings, and figures
+// of the whole machine.
+static __always_inline u32 judge_proc_file(const struct call *call, struct file *file)
+{
+	void *inode = BPF_CORE_READ(file, f_inode), *link = 0;
+	struct proc_inode *entry = inode - bpf_core_field_offset(struct proc_inode, vfs_inode);
+	void *pid = BPF_CORE_READ(entry, pid);
+
+	if (pid) {
+		bpf_probe_read_kernel(&link, sizeof(link), pid + bpf_core_field_offset(struct pid, tasks));
+		if (!link)
+			return BY_PROC;
+		link -= bpf_core_field_offset(struct task_struct, pid_links);
+		return (role_of(call->watch, link) == SERVER) != (call->role == SERVER) ? BY_PROC : NONE;
+	}
+	if (BPF_CORE_READ(entry, sysctl))
+		return NONE;
+	if (type_of(file) != S_IFREG || has_name(file, "locks\0\0"))
+		return BY_PROC;
+	return BPF_CORE_READ(file, f_path.dentry, d_parent, d_inode, i_ino) == PROC_ROOT_INO ? NONE : BY_PROC;
+}
+
 static __always_inline u32 judge_read(const struct call *call, struct file *file)
 {
 	switch (type_of(file)) {
@@ -101,27 +123,6 @@ static __always_inline u32 judge_write(const struct call *call, struct file *fil
 	return judge_read(call, file);
 }
 
-// A command may read its own entries, the kernel's settings, and figures of the whole machine.
-static __always_inline u32 judge_proc_file(const struct call *call, struct file *file)
-{
-	void *inode = BPF_CORE_READ(file, f_inode), *link = 0;
-	struct proc_inode *entry = inode - bpf_core_field_offset(struct proc_inode, vfs_inode);
-	void *pid = BPF_CORE_READ(entry, pid);
-
-	if (pid) {
-		bpf_probe_read_kernel(&link, sizeof(link), pid + bpf_core_field_offset(struct pid, tasks));
-		if (!link)
-			return BY_PROC;
-		link -= bpf_core_field_offset(struct task_struct, pid_links);
-		return role_of(call->watch, link) == SERVER ? BY_PROC : NONE;
-	}
-	if (BPF_CORE_READ(entry, sysctl))
-		return NONE;
-	if (type_of(file) != S_IFREG || has_name(file, "locks\0\0"))
-		return BY_PROC;
-	return BPF_CORE_READ(file, f_path.dentry, d_parent, d_inode, i_ino) == PROC_ROOT_INO ? NONE : BY_PROC;
-}
-
 static __always_inline u32 judge_opened(const struct call *call, struct file *file)
 {
 	u32 type = type_of(file);
@@ -131,10 +132,10 @@ static __always_inline u32 judge_opened(const struct call *call, struct file *fi
 		return BPF_CORE_READ(file, f_inode, i_rdev) == OWN_TERMINAL ? NONE : judge_device(file);
 	if (type != S_IFREG && type != S_IFDIR)
 		return BY_STREAM;
-	if (call->role == SERVER)
-		return NONE;
 	if (magic == PROC_SUPER_MAGIC)
 		return judge_proc_file(call, file);
+	if (call->role == SERVER)
+		return NONE;
 	// A file without a name may have come from the descriptors of a server.
 	if (!BPF_CORE_READ(file, f_inode, i_nlink))
 		return BY_FILE;
@@ -168,6 +169,7 @@ static __always_inline int is_of_kernel(struct file *file)
 	case SYSFS_MAGIC:
 	case CGROUP_SUPER_MAGIC:
 	case CGROUP2_SUPER_MAGIC:
+	case ANON_INODE_FS_MAGIC:
 	case PIPEFS_MAGIC:
 	case SOCKFS_MAGIC:
 		return 1;
@@ -182,6 +184,15 @@ static __always_inline void note_look(const struct call *call, struct file *file
 		call->watch->has_looked = 1;
 }
 
+// Judges what a server learns from an open file: its content, its entries or its attributes.
+static __always_inline u32 judge_look(const struct call *call, struct file *file)
+{
+	if (magic_of(file) == PROC_SUPER_MAGIC)
+		return judge_proc_file(call, file);
+	note_look(call, file);
+	return NONE;
+}
+
 static __always_inline u32 judge_change(const struct call *call, struct file *file)
 {
 	if (!is_of_kernel(file))
@@ -190,12 +201,20 @@ static __always_inline u32 judge_change(const struct call *call, struct file *fi
 }
 
 // An empty path names the open file `at`.
-static __always_inline u32 judge_lookup(const struct call *call, struct file *at, u64 path)
+static __always_inline u32 judge_lookup(const struct call *call, struct file *at, u64 path,
+					s64 result)
 {
 	char start[2];
 
 	if (call->role != SERVER)
 		return judge_path(call, path);
-	note_look(call, bpf_probe_read_user_str(start, 2, (const void *)path) == 1 ? at : 0);
-	return NONE;
+	if (bpf_probe_read_user_str(start, 2, (const void *)path) == 1)
+		return judge_look(call, at);
+	note_look(call, 0);
+	// A server that has found nothing has learned nothing of a command.
+	if (result < 0)
+		return NONE;
+	if (start[0] != '/' && magic_of(at) == PROC_SUPER_MAGIC)
+		return judge_proc_file(call, at);
+	return judge_path(call, path);
 }

@@ -9,6 +9,7 @@ enum role { COMMAND, SERVER, INIT };
 enum rule {
 	ALWAYS, NEVER, READ, WRITE, CLOSE, SEND, ACCEPT, SOCKET, CONNECT, OPEN, OPEN_AT, PATH, PATH_AT,
 	LOCK, FCNTL, IOCTL, CLONE, OWN_TASK, FUTEX, CHANGE, CHANGE_AT, CHANGE_OPEN, LOOK, PROCESS,
+	KILL,
 };
 enum way {
 	NONE, BY_CALL, BY_FILE, BY_STREAM, BY_SOCKET, BY_WATCH, BY_PROC, BY_SIGNAL, BY_LOCK, BY_PROCESS,
@@ -25,7 +26,7 @@ struct touch_watch {
 	u64 youngest;         // the latest start of a server
 	u64 init;             // its process id on the host
 	u64 has_locks;        // a server held a file lock at the dump
-	u64 has_looked;       // a server has looked up a path, or listed a directory
+	u64 has_looked;       // a server has looked up a path, listed a directory, or read a file
 	u64 has_changed;      // a command may have changed a file, even if only for a moment
 	u64 streams[STREAMS]; // the inodes of the pipes between init and servers
 };
@@ -199,8 +200,7 @@ static __always_inline u32 judge_entry(const struct call *call)
 	case CHANGE_OPEN:
 		return judge_change(call, file_at(call, call->args[0]));
 	case LOOK:
-		note_look(call, file_at(call, call->args[0]));
-		return NONE;
+		return judge_look(call, file_at(call, call->args[0]));
 	case OWN_TASK:
 		return (u32)call->args[0] ? BY_CALL : NONE;
 	case ACCEPT:
@@ -208,6 +208,7 @@ static __always_inline u32 judge_entry(const struct call *call)
 	case PATH:
 	case PATH_AT:
 	case FUTEX:
+	case KILL:
 		return NONE; // judged at the exit
 	}
 	return BY_CALL;
@@ -238,11 +239,19 @@ static __always_inline u32 judge_open_exit(const struct call *call, u64 flags, s
 	return BY_FILE;
 }
 
+// A server may read a change of a held file that a command then takes back.
+static __always_inline u32 judge_read_exit(const struct call *call, struct file *file)
+{
+	if (type_of(file) == S_IFREG && BPF_CORE_READ(file, f_inode, i_nlink))
+		return judge_look(call, file);
+	return judge_read(call, file);
+}
+
 static __always_inline u32 judge_exit(const struct call *call, s64 result)
 {
 	switch (call->rule) {
 	case READ:
-		return result >= 0 ? judge_read(call, file_at(call, call->args[0])) : NONE;
+		return result >= 0 ? judge_read_exit(call, file_at(call, call->args[0])) : NONE;
 	case ACCEPT:
 		return result >= 0 ? BY_SOCKET : NONE;
 	case CONNECT: // the C library tries the socket of nscd
@@ -253,10 +262,12 @@ static __always_inline u32 judge_exit(const struct call *call, s64 result)
 		return judge_open_exit(call, call->args[2], result);
 	case PATH: // here, since the kernel has paged the path in by now
 	case CHANGE:
-		return judge_lookup(call, 0, call->args[0]);
+		return judge_lookup(call, 0, call->args[0], result);
 	case PATH_AT:
 	case CHANGE_AT:
-		return judge_lookup(call, file_at(call, call->args[0]), call->args[1]);
+		return judge_lookup(call, file_at(call, call->args[0]), call->args[1], result);
+	case KILL: // signal 0 shows that a process lives, and passes no hook
+		return result == 0 && (u32)call->args[1] == 0 ? BY_CALL : NONE;
 	case FUTEX: // it has woken a waiter that may be in another process
 		return result > 0 && !(call->args[1] & FUTEX_PRIVATE) ? BY_CALL : NONE;
 	}

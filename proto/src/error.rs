@@ -47,7 +47,7 @@ pub enum ErrorReason {
     Stranded,
     /// The sandbox has to be resumed first.
     Paused,
-    /// The sandbox was rolled back while the command ran. A retry would undo that.
+    /// A rollback has ended or undone the command. A retry would undo that rollback.
     RolledBack,
     /// The sandbox has no user of the requested name.
     UnknownUser,

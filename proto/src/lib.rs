@@ -56,6 +56,7 @@ pub mod size;
 pub mod teams;
 pub mod tree;
 pub mod turn;
+pub mod turn_notes;
 pub mod volume;
 pub mod wire;
 

@@ -8,6 +8,7 @@ use tidepool_cluster_tests::{Fleet, TestHost, wait_until};
 
 use crate::failover::leases::is_frozen;
 use crate::failover::send_signal;
+use crate::incidents::list_incidents;
 
 const DESCRIBE: &str = "cat /proc/sys/kernel/hostname /etc/hostname /etc/hosts; env | sort
     ls -A / /etc/tidepool; cut -d' ' -f2,3 /proc/mounts";
@@ -33,35 +34,65 @@ fn create_parent(host: &TestHost) -> String {
     id
 }
 
+/// Repeats a request until it takes an instance that nobody has asked for. Such an instance with
+/// processes is gone after a second, so a slow test may miss some.
+fn repeat_until_ready(host: &TestHost, mut next_line: impl FnMut() -> String) {
+    wait_until("a request of a series takes a ready instance", || {
+        let started = run(host, &next_line());
+        assert_eq!(list_incidents(&started), [""; 0]);
+        started["ready_for_ms"].is_u64()
+    });
+}
+
 #[test]
-fn third_fork_of_a_series_is_ready_and_like_the_first() {
+fn later_fork_of_a_series_is_ready_and_like_the_first() {
     let host = TestHost::new();
     let parent = create_parent(&host);
     for (turn, count) in [(1, None), (3, Some(2))] {
-        let fork = |is_ready| {
-            assert_eq!(
-                takes_ready(&host, &format!("fork a f --checkpoint @{turn}")),
-                is_ready
-            );
-            assert_eq!(ask_counter(&host, "f"), count);
-            let seen = stdout_of(&host.exec("f", DESCRIBE));
-            if is_ready {
-                run(&host, "restore --force f");
-                assert_eq!(ask_counter(&host, "f"), count.map(|n| n + 1));
-                assert_eq!(stdout_of(&host.exec("f", "cat /etc/hostname")), "f\n");
-            }
-            run(&host, "sandbox rm --forget f");
-            seen
+        let mut names = vec![];
+        let mut fork = || {
+            names.push(format!("fork-{}-x", names.len()));
+            format!("fork a {} --checkpoint @{turn}", names[names.len() - 1])
         };
-        let (first, _) = (fork(false), fork(false));
-        wait_until("an instance is ready", || {
-            run(&host, &format!("checkpoint ready a @{turn}"))["forks"] == 1
-        });
-        assert_eq!(fork(true), first);
+        for _ in 0..2 {
+            assert!(!takes_ready(&host, &fork()));
+        }
+        repeat_until_ready(&host, fork);
+        let describe = |name: &str| {
+            assert_eq!(ask_counter(&host, name), count);
+            stdout_of(&host.exec(name, DESCRIBE)).replace(name, "NAME")
+        };
+        let last = &names[names.len() - 1];
+        assert_eq!(describe(last), describe(&names[0]));
+        run(&host, &format!("restore --force {last}"));
+        assert_eq!(ask_counter(&host, last), count.map(|n| n + 1));
+        let hostname = stdout_of(&host.exec(last, "cat /etc/hostname"));
+        assert_eq!(hostname.trim(), last);
+        run(&host, &format!("sandbox rm --forget {}", names.join(" ")));
     }
     run(&host, "sandbox rm --forget a");
     assert_eq!(count_instances(&host), 0);
     assert_eq!(host.find_leftovers(&[parent]), [""; 0]);
+}
+
+#[test]
+fn only_a_requested_instance_with_processes_waits_long_and_its_fork_tells_of_the_clocks() {
+    let host = TestHost::new();
+    create_parent(&host);
+    run(&host, "checkpoint ready a @2 --forks 1");
+    let mut numbers = 0..;
+    let mut fork = || format!("fork a f{} --checkpoint @3", numbers.next().unwrap());
+    repeat_until_ready(&host, &mut fork);
+    let count = || run(&host, "checkpoint ready a @3")["forks"].clone();
+    let sandboxes = run(&host, "status")["sandboxes_running"].as_u64().unwrap() as usize;
+    wait_until("only the requested instance is left", || {
+        count() == 0 && count_instances(&host) == sandboxes + 1
+    });
+    // The clock of a command shows that a second has passed.
+    host.exec("a", "sleep 1");
+    let late = run(&host, "fork a late --checkpoint @2");
+    assert_eq!(list_incidents(&late), ["clock_jump"]);
+    assert_eq!(late["incidents"][0]["duration_ms"], late["ready_for_ms"]);
 }
 
 #[test]
@@ -74,10 +105,11 @@ fn ready_rollback_is_durable_and_no_instance_outlives_its_daemon() {
     // The rollback needs the name of this instance, and not its state.
     run(&host, "checkpoint ready a @1 --rollback");
     for is_ready in [false, false, true, true] {
-        wait_until("an instance is ready", || {
-            !is_ready || run(&host, "checkpoint ready a @3")["rollback"] == true
-        });
-        assert_eq!(takes_ready(&host, "rollback a --to @3"), is_ready);
+        if is_ready {
+            repeat_until_ready(&host, || "rollback a --to @3".into());
+        } else {
+            assert!(!takes_ready(&host, "rollback a --to @3"));
+        }
         assert_eq!(ask_counter(&host, "a"), Some(2));
         assert_eq!(stdout_of(&host.exec("a", "echo 1 >>/n; cat /n")), "1\n");
     }

@@ -8,6 +8,8 @@ use tempfile::TempDir;
 use tidepool_cluster_tests::output::{EXIT_NOT_FOUND, EXIT_UNAVAILABLE, id_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, SharedHost, TestHost, wait_until};
 
+use crate::incidents::list_incidents;
+
 use super::run;
 
 /// Holds a checkpoint back while the test wants that.
@@ -152,6 +154,7 @@ fn command_runs_again_after_its_host_died_and_the_next_result_tells_the_differen
     assert_eq!((&*stdout_of(&counted), sandbox.count_runs()), ("1\n", 2));
     let diverged = counted["turn"]["diverged"].as_str().unwrap_or_default();
     assert!(diverged.ends_with("its stdout differs"), "{counted}");
+    assert!(list_incidents(&counted["turn"]).contains(&"second_run!".into()));
     let shown = host.cli(["sandbox", "show", "a"]).json();
     assert_eq!(shown["diverged"], diverged);
     assert!(host.exec("a", "true")["turn"]["diverged"].is_null());

@@ -38,6 +38,8 @@ enum Rule {
     Look,
     /// Always a touch: a process begins or ends.
     Process,
+    /// A touch if it only asks whether a process lives.
+    Kill,
 }
 
 type Rules = &'static [(Rule, &'static [c_long])];
@@ -130,7 +132,12 @@ const OF_SERVERS: Rules = &[
     (Rule::Process, &[SYS_execve, SYS_exit_group, SYS_fork, SYS_vfork]),
     // Thread pools and shared locks use these. They pass no data.
     (Rule::Never, &[SYS_futex, SYS_sched_getattr, SYS_sched_setattr, SYS_setpriority]),
-    (Rule::Read, &[SYS_read, SYS_readv, SYS_recvfrom, SYS_recvmmsg, SYS_recvmsg]),
+    (Rule::Read, &[
+        SYS_pread64, SYS_preadv, SYS_read, SYS_readv, SYS_recvfrom, SYS_recvmmsg, SYS_recvmsg,
+    ]),
+    // These would tell of a command.
+    (Rule::Kill, &[SYS_kill]),
+    (Rule::OwnTask, &[SYS_getpgid, SYS_getsid]),
     (Rule::Write, &[
         SYS_fallocate, SYS_ftruncate, SYS_pwrite64, SYS_pwritev, SYS_write, SYS_writev,
     ]),

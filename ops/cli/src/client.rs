@@ -16,6 +16,7 @@ use tidepool_proto::teams::Token;
 use crate::expiry::warn_of_expiry;
 use crate::failure::Failure;
 use crate::human;
+use crate::learned_hosts::LearnedHosts;
 use crate::progress::ProgressLine;
 use crate::ui::Ui;
 
@@ -57,6 +58,32 @@ impl Client {
             has_token: token.is_some(),
             ui,
         })
+    }
+
+    /// Returns a client that falls back on the other hosts of the cluster. The client of a socket
+    /// has no certificate for those hosts.
+    pub(crate) async fn with_learned_hosts(mut self) -> Self {
+        let named = self.host.endpoints();
+        if named.iter().any(|host| matches!(host, Endpoint::Socket(_))) {
+            return self;
+        }
+        let authority = read_token().ok().flatten().map(|token| token.authority);
+        let identity = std::env::var_os("TIDEPOOL_IDENTITY");
+        let Some(learned) = LearnedHosts::locate((format!("{named:?} {authority:?}"), identity))
+        else {
+            return self;
+        };
+        let ui = self.ui;
+        let tell = move |spare: &Endpoint| {
+            if let Endpoint::Host(addr) = spare {
+                ui.note(&format!(
+                    "no named host answers; asking {addr} of the same cluster"
+                ));
+            }
+        };
+        self.host = self.host.with_spares(learned.read(), tell);
+        learned.refresh(&self.host).await;
+        self
     }
 
     /// Returns a client that acts as a member of a team.

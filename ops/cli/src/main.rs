@@ -20,6 +20,7 @@ mod failure;
 mod help;
 mod human;
 mod key;
+mod learned_hosts;
 mod progress;
 mod signals;
 mod store;
@@ -70,6 +71,13 @@ fn run_blocking(cli: Cli, ui: Ui) -> Result<u8, Failure> {
 
 async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
     let mut client = Client::new(&cli.global.socket, &cli.global.hosts, ui)?;
+    // These commands may mean the asked host itself, or its files.
+    if !matches!(
+        cli.command,
+        Command::Host(_) | Command::Image(_) | Command::Backup(_)
+    ) {
+        client = client.with_learned_hosts().await;
+    }
     let team = cli.global.team;
     // These commands name a team, and are an operator's own.
     let names_team = matches!(

@@ -55,6 +55,17 @@ impl Ui {
         }
     }
 
+    /// Warns of the incidents that mask a result, and gives the others as details.
+    pub(crate) fn tell_incidents(&self, incidents: &tidepool_proto::api::Incidents) {
+        for incident in incidents.iter() {
+            let message = crate::human::escape(&incident.message);
+            match incident.masked {
+                true => self.warn(&format!("this result is masked: {message}")),
+                false => self.detail(&message),
+            }
+        }
+    }
+
     /// Prints a warning to stderr, also with `--quiet`.
     pub(crate) fn warn(self, text: &str) {
         print_stderr(&format!("tidepool: warning: {text}"));

@@ -1,5 +1,5 @@
 //! A server of the Model Context Protocol, whose tools work on the sandboxes of one team.
-//! `tidepool mcp` runs it. It is an ordinary client of the hosts' API, and keeps no state.
+//! `tidepool mcp` runs it. It is an ordinary client of the hosts' API, and stores nothing.
 //! See `docs/design/99-ssh-and-mcp.md`.
 //!
 //! Layers, from top to bottom; imports go down:
@@ -7,7 +7,9 @@
 //! - `server`: the protocol, and the transport over stdio
 //! - `tools`: the list of tools, and a file for each group of them
 //! - `tool`: the parts that all tools share; `excerpt`: output that is cut to a limit
+//! - `cancellations`: the calls under way over HTTP
 
+mod cancellations;
 mod excerpt;
 mod http;
 mod server;

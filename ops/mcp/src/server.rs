@@ -12,6 +12,7 @@ use serde_json::Value;
 use tidepool_host_client::{ClientError, HostClient, calls};
 use tidepool_proto::ErrorReason;
 
+use crate::cancellations::Cancellations;
 use crate::tool::{Caller, refuse};
 use crate::tools::TOOLS;
 
@@ -33,6 +34,8 @@ pub struct Settings {
 pub struct McpServer {
     host: HostClient,
     settings: Settings,
+    /// Set over HTTP, where each request has a server of its own.
+    pub(crate) cancellations: Option<Cancellations>,
 }
 
 impl McpServer {
@@ -47,7 +50,11 @@ impl McpServer {
                  `tidepool token create`, or as an operator pass --team NAME",
             ));
         }
-        Ok(Self { host, settings })
+        Ok(Self {
+            host,
+            settings,
+            cancellations: None,
+        })
     }
 
     /// Serves the client on stdin and stdout, until it leaves.
@@ -95,10 +102,13 @@ impl ServerHandler for McpServer {
             let text = format!("there is no tool {:?}", request.name);
             return Err(ErrorData::invalid_params(text, None));
         };
+        let cancelled = context.ct.child_token();
+        let _open =
+            (self.cancellations.as_ref()).map(|all| all.open(context.id, cancelled.clone()));
         let caller = Caller {
             host: self.host.clone(),
             may_use_network: self.settings.network,
-            cancelled: context.ct,
+            cancelled,
         };
         let arguments = Value::Object(request.arguments.unwrap_or_default());
         // A failure is a result too, so that the model reads it and can react.

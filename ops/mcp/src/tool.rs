@@ -69,13 +69,17 @@ pub(crate) fn list_warnings(turn: &TurnInfo) -> Vec<String> {
     let unsaved = unsaved.map(|why| format!("the checkpoint has no processes: {why}"));
     let others = evidence.oom_kills().into_iter().chain(evidence.cut_calls());
     let others = others.map(str::to_owned).chain(turn.diverged.clone());
+    let masked = turn.incidents.iter().filter(|incident| incident.masked);
+    let others = others.chain(masked.map(|incident| incident.message.clone()));
     others.chain(unsaved).chain(turn.egress.clone()).collect()
 }
 
 /// Adds `warnings` to a result, unless there are none.
 pub(crate) fn add_warnings(mut result: Value, warnings: Vec<String>) -> Value {
-    if !warnings.is_empty() {
-        result["warnings"] = warnings.into();
+    match result.get_mut("warnings").and_then(Value::as_array_mut) {
+        Some(earlier) => earlier.extend(warnings.into_iter().map(Value::from)),
+        None if warnings.is_empty() => {}
+        None => result["warnings"] = warnings.into(),
     }
     result
 }

@@ -43,9 +43,13 @@ PLACES = {
     ),
     "SandboxInfo": (tidepool.SandboxInfo, {}),
     "RestoreInfo": (tidepool.RestoreInfo, {"verified": "it is always true"}),
+    "Incident": (tidepool.Incident, {}),
     "TurnInfo": (
         tidepool.TurnInfo,
-        dict.fromkeys(["checkpoint", "diverged", "egress", "status"], "the result itself has it"),
+        dict.fromkeys(
+            ["checkpoint", "diverged", "egress", "incidents", "masked", "status"],
+            "the result itself has it",
+        ),
     ),
     "ExecEvent started": (
         tidepool.Started,

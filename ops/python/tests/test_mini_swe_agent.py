@@ -25,6 +25,16 @@ def test_environment_reports_failures_and_ends_when_dropped(client):
         client.get(name)
 
 
+def test_trajectory_has_the_mask():
+    environment = TidepoolEnvironment(image=IMAGE)
+    assert environment.serialize()["info"]["tidepool"]["masked"] is False
+    environment.sandbox.exec("touch /a", key="k")
+    environment.sandbox.rollback("@1")
+    environment.sandbox.exec("touch /a", key="k")
+    assert environment.serialize()["info"]["tidepool"]["masked"] is True
+    environment.cleanup()
+
+
 def test_command_that_cannot_start_is_an_observation():
     environment = TidepoolEnvironment(image=IMAGE, cwd="/testbed")
     assert environment.execute({"command": "mv /testbed /old"})["returncode"] == 0

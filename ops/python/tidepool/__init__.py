@@ -5,7 +5,7 @@
 
 Layers, from the top: `adapters`, `sync`, `client`, `builds`, `sandbox`, `volumes`, then `commands`,
 `files`, `ports`, `logs`, `egress`, `forks`, `monitoring` and `renewals`, then `api`, then
-`watchdog`, `orphans` and `endpoints`. `sync` runs the async logic on a thread.
+`watchdog`, `hosts`, `orphans` and `endpoints`. `sync` runs the async logic on a thread.
 """
 
 from .client import AsyncClient
@@ -23,6 +23,7 @@ from .errors import (
     UnavailableError,
 )
 from .files import AsyncFiles
+from .incidents import Incident
 from .logs import Log, LogEntry
 from .monitoring import Condition, Event, EventPage, Health, MissedEventsError
 from .patches import Patch
@@ -76,6 +77,7 @@ __all__ = [
     "Files",
     "Health",
     "ImageInfo",
+    "Incident",
     "InvalidError",
     "Lifetime",
     "Log",

@@ -18,6 +18,7 @@ import httpx
 
 from .endpoints import Endpoint
 from .errors import DeadSandboxError, TidepoolError, UnavailableError, parse_error
+from .hosts import Hosts
 from .orphans import Orphans
 from .records import Json, SandboxInfo, parse_record
 from .watchdog import SilentHostError, Watchdog, WatchedBody
@@ -54,25 +55,38 @@ class Api:
     """The hosts of one cluster. Each of them answers for every sandbox."""
 
     def __init__(self, endpoints: list[Endpoint], retry_for: float) -> None:
-        self.endpoints = endpoints
-        """The first one gets the next request."""
+        self.hosts = Hosts(endpoints)
         self.retry_for = retry_for
         self.has_answered = False
-        self.watchdog = Watchdog(endpoints, retry_for)
+        self.watchdog = Watchdog(self.hosts, retry_for)
         self.orphans = Orphans()
-        self._named = tuple(endpoints)
+
+    @property
+    def endpoints(self) -> list[Endpoint]:
+        """The first one gets the next request."""
+        return self.hosts.list_in_order()
 
     def __reduce__(self) -> tuple[object, ...]:
-        return find_shared_api, (tuple(e.arguments for e in self._named), self.retry_for)
+        named = tuple(endpoint.arguments for endpoint in self.hosts.named)
+        return find_shared_api, (named, self.retry_for), self._list_spares()
+
+    def __setstate__(self, spares: list[str]) -> None:
+        self.hosts.set_spares(self._list_spares() or spares)
+
+    def _list_spares(self) -> list[str]:
+        return [spare.address for spare in self.hosts.spares]
 
     def copy(self) -> "Api":
         """Returns the same hosts with connections of their own."""
-        return Api([Endpoint(*endpoint.arguments) for endpoint in self._named], self.retry_for)
+        api = Api([Endpoint(*endpoint.arguments) for endpoint in self.hosts.named], self.retry_for)
+        api.hosts.set_spares(self._list_spares())
+        return api
 
     @asynccontextmanager
     async def open(self, method: str, path: str, **options: Any) -> AsyncIterator[httpx.Response]:
         """Sends a request once. The options are those of `httpx.Request`."""
         endpoint = self.endpoints[0]
+        await self.hosts.learn_if_due()
         request = httpx.Request(method, f"{endpoint.url}/v1/{path}", **options)
         async with aclosing(await self.watchdog.wait(endpoint, endpoint.send(request))) as response:
             self.has_answered = True
@@ -80,6 +94,7 @@ class Api:
             response.stream = WatchedBody(response.stream, self.watchdog, endpoint)
             if response.is_error:
                 raise parse_failure(response.status_code, await response.aread())
+            self.hosts.note_success(endpoint)
             yield response
 
     async def call(
@@ -97,8 +112,8 @@ class Api:
             async with retry, self.open(method, path, **options) as response:
                 return await read_result(response)
 
-    def skip_endpoint(self, failed: Endpoint) -> None:
-        self.endpoints = sorted(self.endpoints, key=lambda endpoint: endpoint is failed)
+    def skip_endpoint(self, failed: Endpoint, *, is_down: bool = True) -> None:
+        self.hosts.skip(failed, is_down=is_down)
 
 
 @cache
@@ -138,7 +153,8 @@ class Retry:
                 return False
             await self._pause()
             return True
-        self._api.skip_endpoint(self._endpoint)
+        is_down = not isinstance(error, UnavailableError) or error.reason == "host_unavailable"
+        self._api.skip_endpoint(self._endpoint, is_down=is_down)
         if isinstance(error, UnavailableError) and await self._has_sandbox_died(error):
             dead = DeadSandboxError(str(error))
             dead.reason = error.reason

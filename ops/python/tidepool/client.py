@@ -66,7 +66,8 @@ class AsyncClient:
     `hosts` are socket paths or HOST:PORT. Default: TIDEPOOL_HOSTS, then TIDEPOOL_SOCKET.
     `token` is that of a team's member. Default: TIDEPOOL_TOKEN.
     `identity` is the directory of a client certificate, in its place. Default: TIDEPOOL_IDENTITY.
-    A failed request is repeated on the next host for `retry_for` seconds.
+    A failed request is repeated on the next host for `retry_for` seconds. If all of `hosts` are
+    down, the client goes on with other hosts of their cluster.
     """
 
     def __init__(
@@ -98,8 +99,7 @@ class AsyncClient:
         """Closes the connections. Sandboxes run on, until their time to live ends."""
         await self._api.orphans.close()
         await self._renewer.close()
-        for endpoint in self._api.endpoints:
-            await endpoint.close()
+        await self._api.hosts.close()
 
     async def create(
         self,

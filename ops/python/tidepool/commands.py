@@ -14,6 +14,7 @@ from urllib.parse import quote
 
 from .api import Api, Retry, choose_key, describe_cut_answer, read_lines
 from .errors import InvalidError, NotFoundError
+from .incidents import SeenIncidents
 from .output import ExecProgress, collect_result
 from .records import ExecEvent, ExecResult, Exit, Json, Started
 
@@ -29,6 +30,9 @@ class ExecOptions(TypedDict, total=False):
     """Seconds until the command is killed."""
     key: str | None
     """With your own key, the command runs once even if your program starts again."""
+    refuse_undone: bool
+    """Raises `ConflictError` if a rollback has undone the command of `key`. Default: a masked
+    replay."""
     service: str | None
     """The service of a group in which it runs. Default: the group's default service."""
     checkpoint_every: float | None
@@ -44,6 +48,7 @@ def build_request(command: str | Sequence[str], options: ExecOptions) -> Json:
     interval, resume = options.get("checkpoint_every"), options.get("resume")
     return {
         **({"service": service} if service else {}),
+        **({"refuse_undone": True} if options.get("refuse_undone") else {}),
         **({"resume": resume} if resume else {}),
         **({} if interval is None else {"checkpoint_every_ms": math.ceil(interval * 1000)}),
         "argv": ["/bin/sh", "-c", command] if isinstance(command, str) else list(command),
@@ -62,7 +67,14 @@ def format_env(env: Mapping[str, str] | None) -> list[str]:
 class AsyncCommand:
     """A command that runs on without its caller."""
 
-    def __init__(self, api: Api, sandbox_id: str, request: Json, stdin_bytes: int = 0) -> None:
+    def __init__(
+        self,
+        api: Api,
+        sandbox_id: str,
+        request: Json,
+        stdin_bytes: int = 0,
+        seen: SeenIncidents | None = None,
+    ) -> None:
         self.key: str = request["key"]
         self.argv: list[str] = request["argv"]
         self._api = api
@@ -70,20 +82,24 @@ class AsyncCommand:
         self._request = request
         self._stdin_bytes = stdin_bytes
         self._stdin_lock = asyncio.Lock()
+        self._seen = seen or SeenIncidents(sandbox_id)
 
     def __reduce__(self) -> tuple[object, ...]:
         return AsyncCommand, (self._api, self._sandbox_id, self._request, self._stdin_bytes)
 
     async def stream(self) -> AsyncGenerator[ExecEvent, None]:
         """Yields `Started`, the output, and `Exit`. A late reader may miss early output."""
-        # At the plain route, an older host would ignore the service.
-        prefix = "strict/" if self._request.get("service") else ""
+        # At the plain route, an older host would ignore these fields.
+        is_strict = self._request.get("service") or self._request.get("refuse_undone")
+        prefix = "strict/" if is_strict else ""
         path = f"{prefix}sandboxes/{self._sandbox_id}/exec"
         retry, progress, event = Retry(self._api, self._sandbox_id), ExecProgress(), None
         while not isinstance(event, Exit):
             async with retry, self._api.open("POST", path, json=self._request) as response:
                 async for line in read_lines(response):
                     for event in progress.take_new(line):
+                        if isinstance(event, Exit):
+                            self._seen.add(event.incidents)
                         yield event
                     retry.note_progress()
                 if not isinstance(event, Exit):
@@ -96,7 +112,7 @@ class AsyncCommand:
             # A late reader of a running command gets only recent output. The journal has more.
             recorded = await collect_result(self.stream(), max_output)
             result = replace(
-                recorded, output_changed=result.output_changed, replayed=result.replayed
+                result, stdout=recorded.stdout, stderr=recorded.stderr, truncated=recorded.truncated
             )
         return result
 
@@ -138,12 +154,12 @@ class AsyncCommand:
 
 
 async def stream_with_input(
-    api: Api, sandbox_id: str, request: Json, data: str | bytes
+    api: Api, sandbox_id: str, request: Json, data: str | bytes, seen: SeenIncidents
 ) -> AsyncGenerator[ExecEvent, None]:
     """Sends the input while it reads the output, and again if the command starts anew."""
     request = request | {"background": True, "stdin": True}
     tasks: set[asyncio.Future[Any]] = set()
-    async with aclosing(AsyncCommand(api, sandbox_id, request).stream()) as events:
+    async with aclosing(AsyncCommand(api, sandbox_id, request, seen=seen).stream()) as events:
         try:
             while True:
                 tasks.add(reading := asyncio.ensure_future(anext(events, None)))

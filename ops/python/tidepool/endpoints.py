@@ -49,7 +49,7 @@ class Endpoint:
         """Gives each event loop its own connections, and so each forked process too."""
         loop = asyncio.get_running_loop()
         if loop not in self._transports:
-            # Those of a parent process stay: to close them would disturb the parent's loop.
+            # The connections of a parent process stay open: closing them would disturb the parent.
             for ended in [other for other in list(self._transports) if other.is_closed()]:
                 self._transports.pop(ended, None)
             self._transports[loop] = httpx.AsyncHTTPTransport(

@@ -7,6 +7,7 @@ from base64 import b64decode
 from collections.abc import AsyncIterable
 
 from .errors import parse_error
+from .incidents import describe_second_run, merge_incidents, parse_incidents
 from .records import (
     ExecEvent,
     ExecResult,
@@ -34,6 +35,7 @@ class ExecProgress:
         self._voided: dict[Stream, StreamProgress] = {}
         self._has_changed = False
         self._is_replay = False
+        self._has_run_again = False
 
     def take_new(self, line: Json) -> list[ExecEvent]:
         match line["type"]:
@@ -58,6 +60,7 @@ class ExecProgress:
             progress.rewind()
         if line.get("resumed") and self._streams:
             return []
+        self._has_run_again |= bool(self._streams) and not self._is_replay
         # Output that is still void begins with the newer output, and is longer.
         voided = self._streams | self._voided
         self._voided = {stream: old for stream, old in voided.items() if old.is_behind}
@@ -91,6 +94,9 @@ class ExecProgress:
         turn = line["turn"]
         has_gap = any(progress.has_gap for progress in self._streams.values())
         has_changed = self._has_changed or bool(self._voided)
+        incidents = parse_incidents(turn)
+        if has_changed or self._has_run_again:
+            incidents = merge_incidents(incidents, [describe_second_run(has_changed=has_changed)])
         return Exit(
             code=parse_status(line["status"]),
             timed_out=line["status"] == "timed_out",
@@ -101,6 +107,8 @@ class ExecProgress:
             output_changed=has_changed or line.get("output_changed", False),
             replayed=self._is_replay,
             turn=parse_record(TurnInfo, turn),
+            incidents=incidents,
+            masked=any(incident.masked for incident in incidents),
         )
 
 

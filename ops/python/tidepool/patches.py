@@ -1,5 +1,6 @@
 """The patch between two checkpoints, which `AsyncSandbox.make_patch` returns."""
 
+import logging
 from dataclasses import dataclass, field
 
 from .errors import TidepoolError
@@ -15,6 +16,8 @@ class Patch:
     """It holds every changed file and link that the call has selected."""
     left_out: dict[str, str] = field(hash=False)
     """The first 1000 changed paths that it lacks, each with a reason such as `too_large`."""
+    has_newer_changes: bool = False
+    """The running sandbox may have changes that could not be saved for this patch."""
 
 
 def parse_patch(fields: Json, *, allow_partial: bool) -> Patch:
@@ -24,4 +27,7 @@ def parse_patch(fields: Json, *, allow_partial: bool) -> Patch:
         raise TidepoolError(
             f"the patch lacks changed files: {named}; use `exclude`, or `allow_partial=True`"
         )
-    return Patch(fields["text"], fields["files"], fields["is_complete"], left_out)
+    if is_behind := fields.get("has_newer_changes", False):
+        message = "the running sandbox may have newer changes, which this patch lacks"
+        logging.getLogger("tidepool").warning(message)
+    return Patch(fields["text"], fields["files"], fields["is_complete"], left_out, is_behind)

@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Literal, TypeVar
 
+from .incidents import Incident, parse_incidents
+
 T = TypeVar("T")
 Json = dict[str, Any]
 Stream = Literal["stdout", "stderr"]
@@ -188,12 +190,15 @@ class RestoreInfo:
     fetched_bytes: int
     contents_verified: bool = False
     writes_not_undone: tuple[WriteInfo, ...] = ()
+    incidents: tuple[Incident, ...] = ()
+    """What the machine did to the restored state. The next command's result repeats them."""
+    masked: bool = False
 
 
 def parse_restore(fields: Json) -> RestoreInfo:
     writes = tuple(parse_writes(fields.get("writes_not_undone", [])))
     parsed = {"sandbox": parse_sandbox(fields["sandbox"]), "writes_not_undone": writes}
-    return parse_record(RestoreInfo, fields | parsed)
+    return parse_record(RestoreInfo, fields | parsed | {"incidents": parse_incidents(fields)})
 
 
 @dataclass(frozen=True)
@@ -301,6 +306,10 @@ class Exit:
     replayed: bool = field(default=False, kw_only=True, compare=False)
     """This is the recorded result of an earlier request with the same key."""
     turn: TurnInfo | None = field(default=None, kw_only=True, compare=False)
+    incidents: tuple[Incident, ...] = detail(())
+    """What the machine did to the sandbox since the last result, and to this command."""
+    masked: bool = detail(False)
+    """An incident may have changed the result. A trainer leaves such an episode out."""
 
 
 ExecEvent = Started | Output | Exit

@@ -17,6 +17,7 @@ from .egress import AsyncEgress, EgressPolicy, WriteInfo, WriteMode
 from .errors import CommandError, ConflictError, DeadSandboxError, InvalidError, NotFoundError
 from .files import AsyncFiles
 from .forks import bind_key, make_forks, make_name, post_demanding, remove_forks
+from .incidents import Incident, SeenIncidents
 from .logs import Log, LogEntry, LogOptions, fetch_page, follow_pages, parse_log
 from .output import collect_result
 from .patches import Patch, parse_patch
@@ -48,6 +49,7 @@ class AsyncSandbox:
         self.name: str = info["name"]
         self.files = AsyncFiles(api, self.id)
         self.egress = AsyncEgress(api, self.id)
+        self._seen = SeenIncidents(self.name)
         self._api = api
         self._url = f"sandboxes/{self.id}"
 
@@ -72,6 +74,16 @@ class AsyncSandbox:
     def last_restore(self) -> RestoreInfo | None:
         """The outcome of the last fork, rollback or restore through this object."""
         return self._last_restore
+
+    @property
+    def incidents(self) -> tuple[Incident, ...]:
+        """The incidents in all results of this object, since its last rollback."""
+        return self._seen.all
+
+    @property
+    def masked(self) -> bool:
+        """Whether one of `incidents` may have changed a result. A trainer drops such an episode."""
+        return any(incident.masked for incident in self.incidents)
 
     async def describe(self) -> SandboxInfo:
         """Fetches the present state."""
@@ -105,15 +117,15 @@ class AsyncSandbox:
         """Runs a command. Yields `Started`, any number of `Output`, and `Exit`."""
         request = build_request(command, options)
         if input:
-            return stream_with_input(self._api, self.id, request, input)
-        return AsyncCommand(self._api, self.id, request).stream()
+            return stream_with_input(self._api, self.id, request, input, self._seen)
+        return AsyncCommand(self._api, self.id, request, seen=self._seen).stream()
 
     async def start(
         self, command: str | Sequence[str], *, stdin: bool = False, **options: Unpack[ExecOptions]
     ) -> AsyncCommand:
         """Starts a command in the background, and returns once a checkpoint holds it."""
         request = build_request(command, options) | {"background": True, "stdin": stdin}
-        started = AsyncCommand(self._api, self.id, request)
+        started = AsyncCommand(self._api, self.id, request, seen=self._seen)
         async with aclosing(started.stream()) as events:
             await anext(events)
         return started
@@ -122,7 +134,8 @@ class AsyncSandbox:
         """Finds the running commands, also those of other clients."""
         jobs = await self._api.call("GET", f"{self._url}/jobs", needs=self.id)
         return [
-            AsyncCommand(self._api, self.id, job["request"], job["stdin_bytes"]) for job in jobs
+            AsyncCommand(self._api, self.id, job["request"], job["stdin_bytes"], self._seen)
+            for job in jobs
         ]
 
     async def read_log(self, **options: Unpack[LogOptions]) -> Log:
@@ -168,7 +181,7 @@ class AsyncSandbox:
     ) -> Patch:
         """Returns the changes below a directory between two checkpoints, for `git apply`.
 
-        A checkpoint is an id, or `@N` for a turn; the defaults are the creation and the newest.
+        A checkpoint is an id, or `@N` for a turn; the defaults are the creation and the present.
         `exclude` has gitignore patterns. A patch that lacks a changed file, such as one over
         16 MiB, raises `TidepoolError` unless you allow that.
         """
@@ -288,6 +301,7 @@ class AsyncSandbox:
         fields = {"checkpoint": checkpoint, "key": choose_key(key)}
         wishes = {"verify": verify, "files_only": files_only}
         restored = await post_demanding(self._api, f"{self._url}/rollback", fields, wishes)
+        self._seen.all = ()
         return list(self._note_restore(restored).writes_not_undone)
 
     async def restore(
@@ -378,7 +392,8 @@ class AsyncSandbox:
 
     def _note_restore(self, fields: Json) -> RestoreInfo:
         self._last_restore = restored = parse_restore(fields)
-        if restored.processes_lost:
+        self._seen.add(restored.incidents)
+        if restored.processes_lost and not restored.masked:
             message = "sandbox %s has its files, but not its processes: %s"
             logging.getLogger("tidepool").warning(message, self.name, restored.processes_lost)
         return restored

@@ -13,6 +13,7 @@ from .client import RETRY_TIME_S, AsyncClient
 from .commands import AsyncCommand
 from .egress import AsyncEgress
 from .files import AsyncFiles
+from .incidents import Incident
 from .records import FileEvent, RestoreInfo
 from .sandbox import AsyncSandbox
 from .volumes import AsyncVolume
@@ -143,6 +144,16 @@ class Sandbox(Wrapper[AsyncSandbox]):
     def last_restore(self) -> RestoreInfo | None:
         """The outcome of the last fork, rollback or restore through this object."""
         return self._inner.last_restore
+
+    @property
+    def incidents(self) -> tuple[Incident, ...]:
+        """The incidents in all results of this object, since its last rollback."""
+        return self._inner.incidents
+
+    @property
+    def masked(self) -> bool:
+        """Whether one of `incidents` may have changed a result. A trainer drops such an episode."""
+        return self._inner.masked
 
     describe = block(AsyncSandbox.describe)
     exec = block(AsyncSandbox.exec)

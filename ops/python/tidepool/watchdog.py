@@ -6,7 +6,7 @@ wait makes the client ask the host whether it still works. `api.py` sends each w
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import TypeVar
@@ -15,6 +15,7 @@ import httpx
 
 from .endpoints import Endpoint
 from .errors import TidepoolError, UnavailableError
+from .hosts import Hosts
 
 T = TypeVar("T")
 
@@ -46,8 +47,8 @@ class Watch:
 
 
 class Watchdog:
-    def __init__(self, endpoints: Sequence[Endpoint], retry_for: float) -> None:
-        self._endpoints = list(endpoints)
+    def __init__(self, hosts: Hosts, retry_for: float) -> None:
+        self._hosts = hosts
         self._patience_s = max(retry_for, MIN_PATIENCE_S)
         self._watches: dict[tuple[asyncio.AbstractEventLoop, Endpoint], Watch] = {}
 
@@ -106,7 +107,8 @@ class Watchdog:
             own.cancel()
 
     async def _has_working_host(self, besides: Endpoint) -> bool:
-        others = [asyncio.create_task(probe(e)) for e in self._endpoints if e is not besides]
+        hosts = self._hosts.list_in_order()
+        others = [asyncio.create_task(probe(host)) for host in hosts if host is not besides]
         try:
             with suppress(TimeoutError):
                 for result in asyncio.as_completed(others, timeout=PROBE_TIME_S):

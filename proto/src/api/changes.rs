@@ -171,6 +171,10 @@ pub struct PatchQuery {
     pub max_bytes: Option<u32>,
 }
 
+/// The warning that clients show for `has_newer_changes`.
+pub const NEWER_CHANGES: &str = "a running sandbox may have newer changes, which this result lacks; \
+they could not be saved first, or this token may only read";
+
 /// The changes of files between two checkpoints, as `git apply` takes them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Patch {
@@ -184,6 +188,10 @@ pub struct Patch {
     pub left_out: Vec<LeftOutPath>,
     /// The patch holds every changed file and link that the request has selected.
     pub is_complete: bool,
+    /// The request named no `to`, and the running sandbox may have changes that no checkpoint
+    /// holds.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_newer_changes: bool,
 }
 
 /// A changed path that a patch lacks.

@@ -31,6 +31,7 @@ pub struct ExecRequest {
     /// comes as [`SendInput`], and a repeated request attaches to its output at once.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub background: bool,
+    /// The time limit. Freezes that the host has chosen do not count.
     pub timeout_ms: Option<u64>,
     /// The time between checkpoints while the command runs; 0 for none. Default: 30 s, or more if
     /// the command would stand still for over 1 % of its time.
@@ -44,6 +45,10 @@ pub struct ExecRequest {
     /// A repeated request returns the journaled result, and nothing runs again.
     /// Another command with the same key is a conflict.
     pub key: String,
+    /// If a rollback has undone the command of this key, the request is a conflict with the reason
+    /// `rolled_back`. Default: the result is replayed and masked. Send it to the strict route.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub refuse_undone: bool,
 }
 
 impl ExecRequest {

@@ -3,9 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::Isolation;
-use super::SandboxInfo;
 use super::egress::{EgressPolicy, WriteInfo, WriteMode};
+use super::{Incident, Incidents, Isolation, SandboxInfo};
 use crate::ids::{CheckpointId, Epoch, SandboxId, TreeId, TurnNo};
 use crate::turn::{Evidence, ExitStatus, TurnStats, Verdict};
 
@@ -36,6 +35,21 @@ pub struct TurnInfo {
     /// Requests to the outside that were refused, replayed or left in doubt, as sentences.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub egress: Vec<String>,
+    /// What the machine did to the sandbox since the last result, and to this command.
+    #[serde(default, skip_serializing_if = "Incidents::is_empty")]
+    #[schema(value_type = Vec<Incident>)]
+    pub incidents: Incidents,
+    /// An incident may have changed the result. A trainer leaves such an episode out.
+    #[serde(default)]
+    pub masked: bool,
+}
+
+impl TurnInfo {
+    /// Adds an incident that concerns only one response, and that the turn's record lacks.
+    pub fn add_incident(&mut self, incident: Incident) {
+        self.masked |= incident.masked;
+        self.incidents.add(incident);
+    }
 }
 
 /// Selects a page of turns.
@@ -94,7 +108,7 @@ pub enum ChangeKind {
 pub struct DiffQuery {
     /// An id, a unique prefix or `@TURN`.
     pub from: String,
-    /// The same. Default: the newest checkpoint.
+    /// The same. Default: the present state, which is saved first if the caller may write.
     pub to: Option<String>,
 }
 
@@ -107,6 +121,10 @@ pub struct CheckpointDiff {
     /// The list is incomplete.
     pub truncated: bool,
     pub processes_differ: bool,
+    /// The request named no `to`, and the running sandbox may have changes that no checkpoint
+    /// holds. Hosts before 0.6 leave it out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub has_newer_changes: Option<bool>,
 }
 
 /// Restores a checkpoint.
@@ -159,6 +177,13 @@ pub struct RestoreInfo {
     /// waited. Its clocks and timers have advanced by this time, as in a pause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_for_ms: Option<u64>,
+    /// What the machine did to the restored state. The next command's result repeats the list.
+    #[serde(default, skip_serializing_if = "Incidents::is_empty")]
+    #[schema(value_type = Vec<Incident>)]
+    pub incidents: Incidents,
+    /// As in [`TurnInfo`].
+    #[serde(default)]
+    pub masked: bool,
     pub fetched_bytes: u64,
     /// The part of `duration_ms` until the checkpoint was ready to start.
     #[serde(default)]
@@ -313,4 +338,7 @@ pub struct MergeInfo {
     pub truncated: bool,
     /// The turn that committed the merge. None if nothing was applied.
     pub turn: Option<TurnInfo>,
+    /// One of the sandboxes may have changes that no checkpoint holds, and that the lists lack.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_newer_changes: bool,
 }

@@ -117,4 +117,19 @@ pub struct CallerInfo {
     /// The team to which it is confined.
     pub team: Option<String>,
     pub read_only: bool,
+    /// The addresses of up to 8 living hosts, if the request asks for them. A client falls back on
+    /// them if its own hosts are down.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hosts: Vec<String>,
+}
+
+/// The most addresses in [`CallerInfo::hosts`].
+pub const MAX_SPARE_HOSTS: usize = 8;
+
+/// Asks for more than the sender itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct CallerQuery {
+    /// Also lists addresses of the cluster's hosts.
+    pub with_hosts: Option<bool>,
 }

@@ -16,3 +16,11 @@ mod tests;
 
 pub use reader::{OutputReader, ReadEvent};
 pub use relay::OutputRelay;
+
+use crate::api::Incident;
+
+/// Only the reader of all answers knows that a command had begun before its host was lost.
+fn describe_second_run(has_run_again: bool, has_changed: bool) -> Option<Incident> {
+    let difference = has_changed.then_some("its output differs");
+    (has_run_again || has_changed).then(|| Incident::of_second_run("the command", difference))
+}

@@ -7,6 +7,7 @@
 use base64::engine::general_purpose::STANDARD;
 use base64::{DecodeError, Engine};
 
+use super::describe_second_run;
 use super::stream::{Piece, StreamProgress};
 use crate::api::{ApiError, ExecEvent, JobInfo, OutputStream, TurnInfo};
 use crate::turn::ExitStatus;
@@ -43,6 +44,7 @@ pub enum ReadEvent {
 pub struct OutputReader {
     streams: [StreamProgress; 2],
     has_started: bool,
+    has_run_again: bool,
     has_changed: bool,
     is_truncated: bool,
 }
@@ -69,6 +71,7 @@ impl OutputReader {
             } => {
                 self.streams.iter_mut().for_each(StreamProgress::rewind);
                 let goes_on = self.has_started && (resumed || output_changed);
+                self.has_run_again |= self.has_started && !resumed && !replayed;
                 self.has_started = true;
                 Vec::from_iter((!goes_on).then_some(ReadEvent::Started { pid, replayed }))
             }
@@ -80,7 +83,7 @@ impl OutputReader {
             }
             ExecEvent::Exit {
                 status,
-                turn,
+                mut turn,
                 truncated,
                 output_changed,
             } => {
@@ -89,6 +92,9 @@ impl OutputReader {
                     if self.streams[stream as usize].is_behind() {
                         events.extend(self.restart_stream(stream));
                     }
+                }
+                if let Some(incident) = describe_second_run(self.has_run_again, self.has_changed) {
+                    turn.add_incident(incident);
                 }
                 events.push(ReadEvent::Exit {
                     status,

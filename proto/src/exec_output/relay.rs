@@ -7,8 +7,9 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
+use super::describe_second_run;
 use super::stream::{Piece, StreamProgress};
-use crate::api::{ExecEvent, OutputStream};
+use crate::api::{ExecEvent, Incident, OutputStream};
 
 /// Filters the events of a command on their way to a client.
 #[derive(Debug, Default)]
@@ -21,9 +22,15 @@ pub struct OutputRelay {
     has_changed: bool,
     /// Output was sent again without its beginning.
     is_truncated: bool,
+    has_run_again: bool,
 }
 
 impl OutputRelay {
+    /// Describes the second run that the answers have shown, if there was one.
+    pub fn find_second_run(&self) -> Option<Incident> {
+        describe_second_run(self.has_run_again, self.has_changed)
+    }
+
     /// Takes an event of an answer, and returns the events for the client.
     pub fn pass(&mut self, event: ExecEvent) -> Vec<ExecEvent> {
         match event {
@@ -36,7 +43,7 @@ impl OutputRelay {
             }
             ExecEvent::Exit {
                 status,
-                turn,
+                mut turn,
                 truncated,
                 output_changed,
             } => {
@@ -44,12 +51,16 @@ impl OutputRelay {
                 if self.is_behind() {
                     events = self.restart_output();
                 }
-                let is_shorter = self.voided.iter().any(Option::is_some);
+                // The new output is shorter than the voided output.
+                self.has_changed |= self.voided.iter().any(Option::is_some);
+                if let Some(incident) = self.find_second_run() {
+                    turn.add_incident(incident);
+                }
                 events.push(ExecEvent::Exit {
                     status,
                     turn,
                     truncated: truncated || self.is_truncated,
-                    output_changed: output_changed || self.has_changed || is_shorter,
+                    output_changed: output_changed || self.has_changed,
                 });
                 events
             }
@@ -64,11 +75,13 @@ impl OutputRelay {
     fn pass_start(&mut self, event: ExecEvent) -> Option<ExecEvent> {
         let (mut restart, mut goes_on) = (event.clone(), false);
         if let ExecEvent::Started {
+            replayed,
             resumed,
             output_changed,
             ..
         } = &mut restart
         {
+            self.has_run_again |= self.restart.is_some() && !*resumed && !*replayed;
             goes_on = *resumed && self.restart.is_some();
             (*resumed, *output_changed) = (false, true);
         }

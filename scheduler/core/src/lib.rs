@@ -8,7 +8,7 @@
 //!   (which answers to replay), [`engine`] (the order of captures on a host), [`agents`],
 //!   [`life_cycle`] (the phases of a sandbox on a host), [`quotas`] (those of teams), [`idleness`],
 //!   [`expiry`] (times to live), [`groups`] (the layout of a group of containers),
-//!   [`untouched`] (when servers keep their dump).
+//!   [`untouched`] (when servers keep their dump), [`undone`] (the turns that a rollback gave up).
 //! - Algorithms: [`diff`] (two trees), [`changes`] (two checkpoints with their images),
 //!   [`patch_paths`] (the same, as git sees them), [`merge`] (three), [`pages`] (memory images) and
 //!   [`rechunking`] (changed files) over [`chunking`].
@@ -57,4 +57,5 @@ pub mod quotas;
 pub mod rechunking;
 pub mod slicing;
 pub mod turn;
+pub mod undone;
 pub mod untouched;

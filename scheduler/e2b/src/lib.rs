@@ -54,6 +54,7 @@ use crate::gateway::Gateway;
 pub use crate::gateway::{Credential, GatewayConfig};
 pub use crate::inside::{is_gateway_record, serve_inside};
 pub use crate::ports::ENVD_PORT;
+pub use crate::record::read_metadata_labels;
 pub use crate::tls::{TlsFiles, serve_https};
 
 /// Begins to enforce the time-outs of sandboxes, and returns the routes of the API.

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use tidepool_basics::clock::now_ms;
 use tidepool_proto::api::volumes::VolumeMount;
 use tidepool_proto::ids::valid_label;
+use tidepool_proto::labels::{Labels, MAX_LABELS, check_labels};
 
 use crate::error::{Error, Result};
 use crate::network::Network;
@@ -189,6 +190,15 @@ pub(crate) fn compute_end_ms(timeout_s: Option<u32>) -> u64 {
 
 pub(crate) fn format_time(ms: u64) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
+}
+
+/// Returns the entries of a sandbox's metadata that are valid as labels. Another annotation than
+/// that of the gateway has none.
+pub fn read_metadata_labels(annotation: &str) -> Labels {
+    let metadata = Record::decode(annotation).map(|record| record.metadata);
+    let is_valid = |entry: &(String, String)| check_labels(&[entry.clone()].into()).is_ok();
+    let entries = metadata.into_iter().flatten().filter(is_valid);
+    entries.take(MAX_LABELS).collect()
 }
 
 #[cfg(test)]

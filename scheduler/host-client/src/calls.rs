@@ -355,6 +355,13 @@ pub fn read_authority() -> Call<String> {
     get(&["authority"]).text()
 }
 
+pub fn show_caller_with_hosts() -> Call<CallerInfo> {
+    let with_hosts = Some(true);
+    get(&["caller"])
+        .query(&CallerQuery { with_hosts })
+        .document()
+}
+
 pub fn show_caller() -> Call<CallerInfo> {
     get(&["caller"]).document()
 }
@@ -417,7 +424,8 @@ pub fn read_compose(request: &ReadCompose) -> Call<ComposeReading> {
 // Commands
 
 pub fn run_exec(sandbox: &str, request: &ExecRequest) -> Call<Events<ExecEvent>> {
-    let route = post_action(sandbox, "exec", request.service.is_some());
+    let is_strict = request.service.is_some() || request.refuse_undone;
+    let route = post_action(sandbox, "exec", is_strict);
     route.json(request).events()
 }
 

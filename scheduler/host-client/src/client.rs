@@ -43,6 +43,8 @@ const PEER_CONNECT_TIME: Duration = Duration::from_secs(2);
 
 /// Gets the method and the path of a request, the status of its response, and the time between.
 type Observer = Arc<dyn Fn(&str, u16, Duration) + Send + Sync>;
+/// Gets a spare daemon that takes the place of the named ones.
+type SpareObserver = Arc<dyn Fn(&Endpoint) + Send + Sync>;
 /// Boxed, so that the transport is compiled here, and not for each result in each calling crate.
 type PendingResponse<'a> = BoxFuture<'a, Result<Response<Incoming>>>;
 
@@ -50,7 +52,10 @@ type PendingResponse<'a> = BoxFuture<'a, Result<Response<Incoming>>>;
 /// choice among them.
 #[derive(Clone)]
 pub struct HostClient {
+    /// The named daemons, and then the spare ones.
     endpoints: Arc<[Endpoint]>,
+    named: usize,
+    on_spare: Option<SpareObserver>,
     /// The index of the daemon that answered last.
     current: Arc<AtomicUsize>,
     certificate: Certificate,
@@ -65,6 +70,8 @@ impl HostClient {
     /// Makes a client that asks the first of these daemons that answers.
     pub fn new(endpoints: Vec<Endpoint>, certificate: Certificate) -> Self {
         Self {
+            named: endpoints.len(),
+            on_spare: None,
             endpoints: endpoints.into(),
             current: Arc::default(),
             certificate,
@@ -90,6 +97,20 @@ impl HostClient {
     /// Lets the client of a peer connect through a third host.
     pub fn with_detour(self, detour: Option<Detour>) -> Self {
         Self { detour, ..self }
+    }
+
+    /// Adds daemons that get a request only if no named daemon takes a connection.
+    pub fn with_spares(
+        self,
+        mut spares: Vec<Endpoint>,
+        on_spare: impl Fn(&Endpoint) + Send + Sync + 'static,
+    ) -> Self {
+        spares.retain(|spare| !self.endpoints.contains(spare));
+        Self {
+            endpoints: [&self.endpoints[..], &spares].concat().into(),
+            on_spare: Some(Arc::new(on_spare)),
+            ..self
+        }
     }
 
     pub fn with_certificate(self, certificate: Certificate) -> Self {
@@ -167,28 +188,34 @@ impl HostClient {
     /// Tries each daemon once, beginning with the one that answered last.
     ///
     /// # Errors
-    /// That of a refused certificate if there is one, or else that of the last daemon.
+    /// That of a refused certificate if there is one, or else that of the last named daemon.
     pub fn connect(&self) -> BoxFuture<'_, Result<Connection>> {
         Box::pin(self.try_daemons())
     }
 
     async fn try_daemons(&self) -> Result<Connection> {
         let first = self.current.load(Ordering::Relaxed);
-        let count = self.endpoints.len();
         let limit = if self.is_peer {
             PEER_CONNECT_TIME
         } else {
             CONNECT_TIME
         };
         let mut failure = ClientError::Unsendable("no host is given".into());
-        for i in (0..count).map(|i| (first + i) % count) {
+        for i in order_daemons(first, self.named, self.endpoints.len()) {
+            let is_spare = i >= self.named;
+            if is_spare && matches!(failure, ClientError::CertificateRefused(_)) {
+                break;
+            }
             let connected = match self.detour {
                 Some(detour) => self.connect_by_detour(detour, limit).await,
                 None => self.endpoints[i].connect(&self.certificate, limit).await,
             };
             match connected {
                 Ok(mut connection) => {
-                    self.current.store(i, Ordering::Relaxed);
+                    let is_new = self.current.swap(i, Ordering::Relaxed) != i;
+                    if let Some(tell) = self.on_spare.as_ref().filter(|_| is_spare && is_new) {
+                        tell(&self.endpoints[i]);
+                    }
                     connection.headers = self.headers.clone();
                     if self.is_peer {
                         let mark = HeaderValue::from_static("1");
@@ -196,7 +223,7 @@ impl HostClient {
                     }
                     return Ok(connection);
                 }
-                Err(_) if matches!(failure, ClientError::CertificateRefused(_)) => {}
+                Err(_) if is_spare || matches!(failure, ClientError::CertificateRefused(_)) => {}
                 Err(e) => failure = e,
             }
         }
@@ -235,5 +262,28 @@ impl HostClient {
             }
             check_status(response).await
         })
+    }
+}
+
+/// Lists the daemons to try: the last one that answered, the other named ones, and then the spares.
+fn order_daemons(last: usize, named: usize, count: usize) -> Vec<usize> {
+    let mut order = Vec::from_iter(0..count);
+    if last < named {
+        order[..named].rotate_left(last);
+    } else if last < count {
+        order[..=last].rotate_right(1);
+    }
+    order
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spares_come_after_the_named_daemons_unless_one_has_answered_last() {
+        assert_eq!(order_daemons(1, 2, 4), [1, 0, 2, 3]);
+        assert_eq!(order_daemons(3, 2, 4), [3, 0, 1, 2]);
+        assert_eq!(order_daemons(0, 0, 0), [0; 0]);
     }
 }

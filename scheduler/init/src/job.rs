@@ -1,5 +1,6 @@
 //! One job, a command that init runs: its process, its input and its output. `server` drives it.
 
+use crate::freezes::FrozenTime;
 use crate::input_history::{Fit, InputHistory};
 use crate::log::Log;
 use crate::output_buffer::OutputBuffer;
@@ -204,6 +205,7 @@ pub(crate) struct Job {
     pub(crate) timed_out: bool,
     /// The time of the next signal to a job that runs out of time.
     pub(crate) signal_at: Option<Instant>,
+    pub(crate) frozen: FrozenTime,
 }
 
 impl Job {
@@ -232,7 +234,20 @@ impl Job {
             stderr: Output::new(spawned.stderr),
             timed_out: false,
             signal_at: time_limit.and_then(|limit| Instant::now().checked_add(limit)),
+            frozen: FrozenTime::default(),
         }
+    }
+
+    /// Moves its time limit by the length of a freeze.
+    pub(crate) fn discount_freeze(&mut self, freeze: Duration) {
+        self.frozen.add(freeze);
+        self.signal_at = self.signal_at.and_then(|at| at.checked_add(freeze));
+    }
+
+    /// Moves its time limit back, since a freeze was a user's pause.
+    pub(crate) fn count_pause(&mut self, pause: Duration) {
+        let discounted = self.frozen.remove(pause);
+        self.signal_at = (self.signal_at).map(|at| at.checked_sub(discounted).unwrap_or(at));
     }
 
     /// Reads the reports of a starting job. Returns the failure, if its program could not start.

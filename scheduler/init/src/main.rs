@@ -12,6 +12,7 @@
 
 mod connection;
 mod files;
+mod freezes;
 mod input_history;
 mod job;
 mod log;

@@ -53,7 +53,8 @@ pub struct SpawnRequest {
     pub tty: Option<(u16, u16)>,
     /// Whether the job gets an input stream instead of `/dev/null`.
     pub stdin: bool,
-    /// The time limit in milliseconds. Then come SIGTERM and, two seconds later, SIGKILL.
+    /// The time limit in milliseconds, without freezes. Then come SIGTERM and, two seconds later,
+    /// SIGKILL.
     pub timeout_ms: Option<u64>,
 }
 
@@ -108,6 +109,11 @@ pub enum Request {
     /// Ask for the pieces of the log that are newer than a time. Answered by [`Event::Log`]. An
     /// init without a log refuses this as [`ErrorKind::Invalid`].
     ReadLog { after_us: u64 },
+    /// Let the last freeze count against time limits, since it was a user's pause of this length.
+    /// Answered by [`Event::Done`]. An older init counts every freeze, and refuses this request.
+    CountPause { ms: u64 },
+    /// Ask for the long freezes during a job. Answered by [`Event::Frozen`]. An older init refuses.
+    ReadFreezes { job: String },
 }
 
 /// The exit status of a job.
@@ -219,6 +225,8 @@ pub enum Event {
     Job(JobDetails),
     /// Pieces of the log, oldest first.
     Log(#[serde(deserialize_with = "decode_list::<MAX_LOG_PIECES, _, _>")] Vec<LogPiece>),
+    /// The sum of the freezes of a second or more during a job.
+    Frozen { ms: u64 },
 }
 
 impl Event {
@@ -252,10 +260,11 @@ impl Message for Request {
             Self::Attach { job, .. }
             | Self::Signal { job, .. }
             | Self::Forget { job }
+            | Self::ReadFreezes { job }
             | Self::Describe { job } => check_job_id(job),
             Self::Stdin { data, .. } => check_len(data, MAX_DATA),
             Self::Ping | Self::StdinClose | Self::Resize { .. } | Self::List => Ok(()),
-            Self::ReadLog { .. } => Ok(()),
+            Self::ReadLog { .. } | Self::CountPause { .. } => Ok(()),
         }
     }
 }
@@ -271,6 +280,7 @@ impl Message for Event {
                 check_job_id(&piece.job).and(check_len(&piece.data, MAX_LOG_PIECE))
             }),
             Self::Started { .. } | Self::Lost { .. } | Self::Exited { .. } | Self::Done => Ok(()),
+            Self::Frozen { .. } => Ok(()),
         }
     }
 }

@@ -2,6 +2,7 @@
 //! it.
 
 use crate::connection::{Attachment, Connection};
+use crate::freezes::FreezeMeter;
 use crate::job::{Abandoned, Job, MAX_INPUT_BACKLOG, MAX_READS, NeededOffsets, Phase};
 use crate::log::Log;
 use crate::spawn::{self, Defaults};
@@ -20,6 +21,8 @@ const MAX_CONNECTIONS: usize = 256;
 const MAX_UNAUTHENTICATED: usize = 128;
 /// Limit of kept output of all jobs. Beyond it, the largest buffers lose their oldest bytes.
 const MAX_KEPT_OUTPUT: usize = 64 * 1024 * 1024;
+/// The longest wait while a job runs. Only a wait with a time-out shows a freeze.
+const LONGEST_WAIT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 pub(crate) struct Server {
     key: Key,
@@ -30,6 +33,7 @@ pub(crate) struct Server {
     /// Their output goes only to the log, so that background processes never block.
     abandoned: Vec<Abandoned>,
     log: Log,
+    freezes: FreezeMeter,
     scratch: Vec<u8>,
 }
 
@@ -58,6 +62,7 @@ impl Server {
             jobs: Vec::new(),
             abandoned: Vec::new(),
             log: Log::default(),
+            freezes: FreezeMeter::start(),
             scratch: vec![0; MAX_DATA],
         }
     }
@@ -269,6 +274,17 @@ impl Server {
                 Some(index) => Reply::Event(Event::Job(self.jobs[index].describe())),
                 None => refuse(ErrorKind::NotFound, format!("no job {job:?}")),
             },
+            Request::CountPause { ms } => {
+                let pause = Duration::from_millis(ms);
+                self.jobs.iter_mut().for_each(|job| job.count_pause(pause));
+                Reply::Event(Event::Done)
+            }
+            Request::ReadFreezes { job } => match self.find_job(&job) {
+                Some(index) => Reply::Event(Event::Frozen {
+                    ms: self.jobs[index].frozen.long().as_millis() as u64,
+                }),
+                None => refuse(ErrorKind::NotFound, format!("no job {job:?}")),
+            },
         }
     }
 
@@ -470,7 +486,13 @@ impl Server {
             self.next_deadline()
                 .map(|t| t.saturating_duration_since(Instant::now()) + Duration::from_millis(1))
         };
-        sys::wait_ready(&mut work.fds, timeout)?;
+        let has_running_job = self.jobs.iter().any(Job::is_running);
+        let timeout = timeout.or(has_running_job.then_some(LONGEST_WAIT));
+        let slept = sys::wait_ready(&mut work.fds, timeout)?;
+        let freeze = self.freezes.read(slept);
+        for job in self.jobs.iter_mut().filter(|job| job.is_running()) {
+            job.discount_freeze(freeze);
+        }
         // While a connection is not read, only a TCP reset shows that its peer has left. The
         // listener is the first descriptor, the connections follow.
         for (i, fd) in (0..self.connections.len()).zip(&work.fds[1..]) {

@@ -3,6 +3,7 @@
 use std::fs::OpenOptions;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::time::Duration;
 use tidepool_init::SHIELD_CAPABILITY;
 use tidepool_init::message::ExitStatus;
 
@@ -111,28 +112,76 @@ pub(crate) fn reset_signals() {
     }
 }
 
-/// Waits until a descriptor is ready, a child has ended, or the time is over.
+/// Waits until a descriptor is ready, a child has ended, or the time is over. Returns the used part
+/// of `timeout`, which does not include a freeze.
 pub(crate) fn wait_ready(
     fds: &mut [libc::pollfd],
-    timeout: Option<std::time::Duration>,
-) -> io::Result<()> {
-    let spec = timeout.map(|t| libc::timespec {
+    timeout: Option<Duration>,
+) -> io::Result<Duration> {
+    let mut left = timeout.map(|t| libc::timespec {
         tv_sec: libc::time_t::try_from(t.as_secs()).unwrap_or(libc::time_t::MAX),
         tv_nsec: t.subsec_nanos().into(),
     });
-    let spec = spec.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
-    // SAFETY: `fds` and `spec` outlive the call, the signal set is initialised by `sigemptyset`.
+    let spec = left
+        .as_mut()
+        .map_or(std::ptr::null_mut(), std::ptr::from_mut);
+    let no_signals = 0_u64;
+    // SAFETY: `fds`, `spec` and the kernel's signal set of 8 bytes outlive the call. Unlike the C
+    // library, the system call writes the time that is left to `spec`.
     let r = unsafe {
-        let mut none: libc::sigset_t = std::mem::zeroed();
-        libc::sigemptyset(&mut none);
-        libc::ppoll(fds.as_mut_ptr(), fds.len() as libc::nfds_t, spec, &none)
+        let (mask, mask_bytes) = (&raw const no_signals, size_of::<u64>());
+        libc::syscall(
+            libc::SYS_ppoll,
+            fds.as_mut_ptr(),
+            fds.len(),
+            spec,
+            mask,
+            mask_bytes,
+        )
     };
-    match check(r) {
+    match check(r as libc::c_int) {
         Err(e) if e.kind() == io::ErrorKind::Interrupted => {
             fds.iter_mut().for_each(|f| f.revents = 0);
-            Ok(())
         }
-        other => other.map(|_| ()),
+        other => drop(other?),
+    }
+    let left = left.map(|left| Duration::new(left.tv_sec as u64, left.tv_nsec as u32));
+    Ok(timeout
+        .unwrap_or_default()
+        .saturating_sub(left.unwrap_or_default()))
+}
+
+/// The number of times that this process has left its CPU.
+#[derive(Clone, Copy)]
+pub(crate) struct Switches {
+    pub(crate) voluntary: u64,
+    pub(crate) forced: u64,
+    /// The voluntary switches include these waits for a page.
+    pub(crate) major_faults: u64,
+}
+
+impl Switches {
+    /// A restore begins the counters anew, which gives large differences.
+    pub(crate) fn since(self, before: Self) -> Self {
+        Self {
+            voluntary: self.voluntary.wrapping_sub(before.voluntary),
+            forced: self.forced.wrapping_sub(before.forced),
+            major_faults: self.major_faults.wrapping_sub(before.major_faults),
+        }
+    }
+}
+
+pub(crate) fn count_switches() -> Switches {
+    // SAFETY: `usage` is a plain C structure for which zero is valid; the call fills it in.
+    let usage = unsafe {
+        let mut usage: libc::rusage = std::mem::zeroed();
+        libc::getrusage(libc::RUSAGE_SELF, &mut usage);
+        usage
+    };
+    Switches {
+        voluntary: usage.ru_nvcsw as u64,
+        forced: usage.ru_nivcsw as u64,
+        major_faults: usage.ru_majflt as u64,
     }
 }
 

@@ -37,7 +37,10 @@ pub fn encode_request(request: &Request) -> Option<Vec<u8>> {
         }
         Request::List => vec![vec![7]],
         Request::Forget { job } => vec![vec![8], encode_bytes(job)],
-        Request::Describe { .. } | Request::ReadLog { .. } => return None,
+        Request::Describe { .. }
+        | Request::ReadLog { .. }
+        | Request::CountPause { .. }
+        | Request::ReadFreezes { .. } => return None,
     };
     Some(fields.concat())
 }

@@ -18,6 +18,8 @@ pub(crate) struct State {
     versions: BTreeMap<String, u64>,
     /// Tidepool has said that it could not save the processes.
     pub(crate) may_lack_memory: bool,
+    /// A result has told of lost processes, which a checkpoint of this state may repeat.
+    pub(crate) has_lost_processes: bool,
     /// The ignored file may have another whole version: its sandbox may have gone back to a
     /// checkpoint that no planned stop has taken.
     pub(crate) may_lack_ignored: bool,
@@ -74,6 +76,10 @@ impl State {
             | Action::Trace => self.has_ballast = true,
             Action::Read | Action::Rewrite | Action::Touch | Action::Tick | Action::Check => {}
         }
+    }
+
+    pub(crate) fn has_memory(&self) -> bool {
+        self.versions.keys().any(|key| key.starts_with("memory"))
     }
 
     pub(crate) fn without_memory(&self) -> Self {
@@ -135,6 +141,12 @@ pub(crate) struct Sandbox {
     pub(crate) kept: BTreeSet<CheckpointId>,
     /// The last command, and its output.
     pub(crate) last_command: Option<(ExecRequest, String)>,
+    /// The turn of that command.
+    pub(crate) last_turn: Option<TurnInfo>,
+    /// Whether a rollback has undone that command, if the model knows.
+    pub(crate) is_undone: Option<bool>,
+    /// A rollback has come since that command.
+    pub(crate) has_rolled_back: bool,
     /// The limits of the last acknowledged resize.
     pub(crate) resized: ResizeSandbox,
     /// The last checkpoint for which ready instances were requested.
@@ -154,6 +166,9 @@ impl Sandbox {
             checkpoints: BTreeSet::new(),
             kept: BTreeSet::new(),
             last_command: None,
+            last_turn: None,
+            is_undone: None,
+            has_rolled_back: false,
             ready: None,
             resized: ResizeSandbox::default(),
             volume: None,

@@ -30,6 +30,7 @@ pub(crate) enum Version {
     V0_3,
     V0_4,
     V0_5,
+    V0_6,
 }
 
 impl Version {
@@ -38,7 +39,8 @@ impl Version {
         match minor {
             Some(..4) => Self::V0_3,
             Some(4) => Self::V0_4,
-            _ => Self::V0_5,
+            Some(5) => Self::V0_5,
+            _ => Self::V0_6,
         }
     }
 }

@@ -5,6 +5,7 @@ use tidepool_cluster_tests::output::stdout_of;
 use tidepool_proto::api::{RestoreInfo, RestoreRequest, SandboxState};
 
 use super::groups::describe_source;
+use super::incidents::note_undoing;
 use super::secret::set_secret;
 use super::turns::{acknowledge_key, save_memory, take_turn};
 use crate::plan::model::{Sandbox, State};
@@ -159,7 +160,14 @@ pub(super) fn note_rollback(
 ) -> Checked {
     note_restore(world, sandbox, request, state)?;
     world.forgive_loss(sandbox);
-    Ok(())
+    match &request.checkpoint {
+        Some(id) => note_undoing(world, sandbox, id),
+        // A transaction was aborted, with its command.
+        None => {
+            (sandbox.is_undone, sandbox.has_rolled_back) = (Some(true), true);
+            Ok(())
+        }
+    }
 }
 
 fn note_restore(

@@ -8,6 +8,7 @@ mod groups;
 mod history;
 pub(crate) mod hosts;
 mod images;
+mod incidents;
 mod life;
 mod lifetimes;
 mod logs;

@@ -5,9 +5,10 @@ use tidepool_cluster_tests::network::ip;
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::egress::{Resolution, ResolveWrites};
 use tidepool_proto::api::files::FileQuery;
-use tidepool_proto::api::{ExecRequest, SandboxState};
+use tidepool_proto::api::{ExecRequest, IncidentKind, SandboxState};
 
 use super::groups::choose_service;
+use super::incidents::{check_replay, check_result};
 use crate::plan::model::{Command, SLOTS, Sandbox, State};
 use crate::plan::script::{Action, name_variant};
 use crate::rig::machines::CLIENT;
@@ -103,8 +104,14 @@ fn send_request(
     let report = read_report(&name, &answer)?;
     let found = match_report(world, sandbox, &report)?;
     let turn = answer.turn.turn;
-    sandbox.state =
+    let found =
         found.map_err(|wrong| Kind::WrongState.with(format!("{name} at turn {turn}: {wrong}")))?;
+    check_result(world, sandbox, &found, &answer.turn)?;
+    sandbox.state = found;
+    let incidents = &answer.turn.incidents;
+    sandbox.state.has_lost_processes |= incidents.find(IncidentKind::ProcessesLost).is_some();
+    sandbox.last_turn = Some((*answer.turn).clone());
+    (sandbox.is_undone, sandbox.has_rolled_back) = (Some(false), false);
     sandbox.state.apply(command);
     if world.may_lose_work() {
         sandbox.state = sandbox.predict_checkpoint();
@@ -171,7 +178,8 @@ pub(super) fn replay_command(world: &mut World, sandbox: &mut Sandbox) -> Checke
     let is_same = answer.replayed && read_report(&sandbox.name, &answer)? == *first;
     Kind::WrongState.unless(is_same, || {
         format!("{} was not replayed: {answer:?}", request.key)
-    })
+    })?;
+    check_replay(world, sandbox, request, &answer)
 }
 
 pub(super) fn upload_file(world: &mut World, sandbox: &mut Sandbox) -> Checked {

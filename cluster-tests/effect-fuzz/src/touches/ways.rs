@@ -110,4 +110,8 @@ pub(super) const UNCOUNTED: &[Act] = &[
     Poll("read"),
     Poll("list"),
     Poll("fstat"),
+    Poll("read-held"),
+    Order("list-processes"),
+    Order("read-init"),
+    Order("probe-init"),
 ];

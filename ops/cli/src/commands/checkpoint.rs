@@ -3,6 +3,7 @@
 
 use clap::Subcommand;
 use tidepool_host_client::calls;
+use tidepool_proto::api::changes::NEWER_CHANGES;
 use tidepool_proto::api::{CheckpointDiff, CheckpointInfo};
 
 use crate::args::{SandboxArg, parse_not_empty};
@@ -114,7 +115,7 @@ pub(crate) async fn run(
                 let query = options.into_query(from, to);
                 return print_patch(&sandbox.name, &query, client, ui).await;
             }
-            let diff = fetch_diff(&sandbox.name, &from, to.as_deref(), client).await?;
+            let diff = fetch_diff(&sandbox.name, &from, to.as_deref(), client, ui).await?;
             ui.print_result(&diff, || diff_table(&diff.paths))?;
             if diff.processes_differ {
                 ui.note("the processes differ too");
@@ -185,16 +186,20 @@ async fn remove_checkpoints(
     })
 }
 
-/// Asks the daemon for the differences between two checkpoints; `to` defaults to the newest.
+/// Asks the daemon for the differences between two checkpoints; `to` defaults to the present.
 pub(crate) async fn fetch_diff(
     sandbox: &str,
     from: &str,
     to: Option<&str>,
     client: &Client,
+    ui: Ui,
 ) -> Result<CheckpointDiff, Failure> {
-    client
-        .ask(&calls::compare_checkpoints(sandbox, from, to))
-        .await
+    let call = calls::compare_checkpoints(sandbox, from, to);
+    let diff = client.ask(&call).await?;
+    if diff.has_newer_changes == Some(true) {
+        ui.warn(NEWER_CHANGES);
+    }
+    Ok(diff)
 }
 
 fn checkpoint_table(all: &[CheckpointInfo]) -> String {

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use tidepool_host_client::calls;
+use tidepool_proto::api::changes::NEWER_CHANGES;
 use tidepool_proto::api::{MergeConflict, MergeInfo, MergeRequest, MergeSide};
 use tidepool_proto::error::ErrorKind;
 
@@ -48,6 +49,12 @@ pub(crate) async fn merge(args: MergeArgs, client: &Client, ui: Ui) -> Result<()
     let call = calls::merge_sandbox(&args.into, &request);
     let info = client.ask(&call).await?;
     ui.print_result(&info, || describe(&info, &request, &args.into))?;
+    if info.has_newer_changes {
+        ui.warn(NEWER_CHANGES);
+    }
+    if let Some(turn) = &info.turn {
+        ui.tell_incidents(&turn.incidents);
+    }
     if info.truncated {
         ui.warn("the list is incomplete: more paths differ");
     }

@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 
 use clap::Args;
 use tidepool_host_client::calls;
-use tidepool_proto::api::changes::{LeftOutReason, Patch, PatchQuery};
+use tidepool_proto::api::changes::{LeftOutReason, NEWER_CHANGES, Patch, PatchQuery};
 
 use crate::client::Client;
 use crate::failure::Failure;
@@ -52,6 +52,9 @@ pub(crate) async fn print_patch(
         }
         patch.text.clone()
     })?;
+    if patch.has_newer_changes {
+        ui.warn(NEWER_CHANGES);
+    }
     warn_about_left_out(&patch, ui);
     if !patch.is_complete {
         let hint = "narrow the patch with --dir or --exclude, and copy the rest with `tidepool cp`";

@@ -1,7 +1,7 @@
 //! `tidepool restore`, `rollback` and `fork`.
 //!
-//! `--dry-run` prints the request, the sandbox and the checkpoint, and sends nothing that changes
-//! state.
+//! `--dry-run` prints the request, the sandbox and the checkpoint. It restores nothing, but its diff
+//! saves the present files.
 
 use clap::Args;
 use serde::Serialize;
@@ -266,6 +266,8 @@ fn warn_about_lost_processes(info: &RestoreInfo, ui: Ui) {
         ui.warn(&format!(
             "{name} has its files, but not its processes: {why}"
         ));
+    } else {
+        ui.tell_incidents(&info.incidents);
     }
 }
 
@@ -375,10 +377,12 @@ async fn print_plan(
         .hint("use --force to stop it first; changes since its last checkpoint are lost"));
     }
     let undone = if action == "rollback" {
-        Some(checkpoint::fetch_diff(&id, &found.id.to_string(), None, client).await?)
+        Some(checkpoint::fetch_diff(&id, &found.id.to_string(), None, client, ui).await?)
     } else {
         None
     };
+    // The diff may have saved the present files, in a new turn.
+    let sandbox = client.ask(&calls::show_sandbox(&id)).await?;
     let plan = Plan {
         dry_run: true,
         action,

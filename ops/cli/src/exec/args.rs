@@ -58,6 +58,9 @@ pub(crate) struct ExecOptions {
     /// Idempotency key; the same command with the same key runs only once [default: random]
     #[arg(long, value_parser = parse_key)]
     pub(crate) key: Option<String>,
+    /// Fail if a rollback has undone the command of the key [default: replay it, with a warning]
+    #[arg(long, requires = "key")]
+    pub(super) refuse_undone: bool,
     /// Command and its arguments
     #[arg(value_name = "COMMAND", required = true, trailing_var_arg = true)]
     pub(crate) command: Vec<String>,

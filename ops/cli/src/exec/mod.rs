@@ -147,6 +147,7 @@ impl Exec {
                 .map(|t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX)),
             checkpoint_every_ms: args.checkpoint_every.map(|t| t.as_millis() as u64),
             resume: args.resume,
+            refuse_undone: args.refuse_undone,
             key,
         };
         Ok(Self {
@@ -468,6 +469,7 @@ impl Exec {
         for what in turn.diverged.iter().chain(&turn.egress) {
             self.ui.warn(&human::escape(what));
         }
+        self.ui.tell_incidents(&turn.incidents);
         if ended.status == ExitStatus::TimedOut {
             let after = self.request.timeout_ms.map_or(String::new(), |ms| {
                 format!(

@@ -1,16 +1,16 @@
 //! The tool that runs a command, and follows it through failovers.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tidepool_host_client::{Call, Events, Retry, calls};
-use tidepool_proto::TurnNo;
 use tidepool_proto::api::files::FileQuery;
 use tidepool_proto::api::{ExecEvent, ExecRequest};
 use tidepool_proto::exec_output::{OutputReader, ReadEvent};
 use tidepool_proto::turn::ExitStatus;
+use tidepool_proto::{ErrorKind, TurnNo};
 
 use crate::excerpt::Excerpt;
 use crate::tool::{
@@ -21,6 +21,8 @@ const DEFAULT_TIMEOUT_S: u32 = 120;
 const MAX_TIMEOUT_S: u32 = 86_400;
 const BASH: &str = "/bin/bash";
 const SIGKILL: u8 = 9;
+/// The time in which a request that was just sent reaches its sandbox.
+const KILL_PAUSE: Duration = Duration::from_millis(100);
 
 /// Runs a shell command in a sandbox, and returns its exit code, its output and the checkpoint of
 /// the state after it. Each command gets a new shell without input. Processes that it starts in the
@@ -67,15 +69,35 @@ impl Tool for RunCommand {
             ..ExecRequest::default()
         };
         let call = calls::run_exec(&self.sandbox, &request);
+        if caller.cancelled.is_cancelled() {
+            return Err(refuse("the call was cancelled"));
+        }
         let followed = Follower::default().follow(caller, &self.sandbox, &call);
         if let Some(result) = caller.cancelled.run_until_cancelled(followed).await {
             return result;
         }
         if !may_return {
-            let kill = calls::signal_exec(&self.sandbox, &request.key, SIGKILL);
-            caller.ask(kill).await?;
+            kill_command(caller, &self.sandbox, &request.key).await?;
         }
         Err(refuse("the call was cancelled"))
+    }
+}
+
+/// Kills a command, also one whose request has reached the host, but which has not started yet.
+async fn kill_command(caller: &Caller, sandbox: &str, key: &str) -> Result<()> {
+    loop {
+        tokio::time::sleep(KILL_PAUSE).await;
+        let killed = caller.ask(calls::signal_exec(sandbox, key, SIGKILL)).await;
+        if !killed
+            .as_ref()
+            .is_err_and(|e| e.kind() == ErrorKind::NotFound)
+        {
+            return killed;
+        }
+        let under_way = caller.ask(calls::list_execs(sandbox)).await?;
+        if !under_way.iter().any(|exec| exec.key == key) {
+            return Ok(());
+        }
     }
 }
 

@@ -11,7 +11,9 @@ use tidepool_basics::keyed_locks::KeyedLocks;
 use tidepool_host_client::{calls, outlast_failover, read_start};
 use tidepool_proto::api::files::{FileInfo, FileQuery};
 
-use crate::tool::{Caller, Effect, Result, Tool, add_warnings, build_list, choose_key, refuse};
+use crate::tool::{
+    Caller, Effect, Result, Tool, add_warnings, build_list, choose_key, name_checkpoint, refuse,
+};
 
 /// The most bytes that one call reads.
 const MAX_READ_BYTES: usize = 48 << 10;
@@ -152,7 +154,7 @@ pub(super) struct WriteFile {
     is_base64: bool,
     /// The container, if the sandbox has several services.
     service: Option<String>,
-    /// A call that repeats this key writes nothing.
+    /// A call that repeats this key writes nothing. With other content, the call fails.
     key: Option<String>,
 }
 
@@ -168,7 +170,7 @@ impl Tool for WriteFile {
             self.content.into_bytes()
         };
         let mut query = build_query(self.path, self.service);
-        // The host answers a used key with success, whatever the content is.
+        // A used key writes nothing, but the file may have changed since the first write.
         let check = self.key.is_some().then(|| (query.clone(), data.clone()));
         query.key = choose_key(self.key);
         let written = write(caller, &self.sandbox, &query, data).await?;
@@ -217,7 +219,23 @@ impl Tool for EditFile {
         let text = text.map_err(|e| refuse(format!("the file is not UTF-8: {e}")))?;
         let edited = replace_once(&text, &self.old_text, &self.new_text)?;
         query.key = choose_key(None);
-        write(caller, &id, &query, edited.into_bytes()).await
+        check_size(edited.len())?;
+        let error = match write(caller, &id, &query, edited.into_bytes()).await {
+            Err(error) if error.is_of_file() => error,
+            written => return written,
+        };
+        // A write keeps links and owners, so it works in place, and may have cut the file off.
+        let found = read(caller, &id, &query, MAX_FILE_BYTES).await;
+        query.key = choose_key(None);
+        let is_whole = found.is_ok_and(|found| found == text.as_bytes())
+            || write(caller, &id, &query, text.into_bytes()).await.is_ok();
+        Err(refuse(match is_whole {
+            true => format!("{error}; the file is as it was"),
+            false => format!(
+                "{error}; the file is now damaged, and a rollback to {} brings it back",
+                name_checkpoint(sandbox.turn)
+            ),
+        }))
     }
 }
 

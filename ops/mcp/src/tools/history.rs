@@ -4,6 +4,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tidepool_host_client::calls;
+use tidepool_proto::api::changes::NEWER_CHANGES;
 use tidepool_proto::api::changes::PatchQuery;
 use tidepool_proto::api::{
     ForkRequest, MergeRequest, MergeSide, RestoreInfo, RestoreRequest, TurnInfo,
@@ -107,7 +108,7 @@ impl Tool for Diff {
         );
         result["patch"] = patch.text.into();
         result["is_complete"] = patch.is_complete.into();
-        Ok(result)
+        Ok(add_newer_changes(result, patch.has_newer_changes))
     }
 }
 
@@ -243,6 +244,15 @@ impl Tool for Merge {
             !merged.truncated && merged.paths.len().max(merged.conflicts.len()) <= MAX_LISTED
         );
         result["checkpoint"] = json!(merged.turn.as_ref().map(|turn| name_checkpoint(turn.turn)));
-        Ok(result)
+        let warnings = merged.turn.as_ref().map(list_warnings).unwrap_or_default();
+        Ok(add_newer_changes(
+            add_warnings(result, warnings),
+            merged.has_newer_changes,
+        ))
     }
+}
+
+fn add_newer_changes(result: Value, has_newer_changes: bool) -> Value {
+    let warning = has_newer_changes.then(|| NEWER_CHANGES.to_owned());
+    add_warnings(result, Vec::from_iter(warning))
 }

@@ -3,7 +3,7 @@
 from deepagents.backends.protocol import ExecuteResponse, FileDownloadResponse, FileUploadResponse
 from deepagents.backends.sandbox import BaseSandbox
 
-from .. import Sandbox
+from .. import Incident, Sandbox
 from . import MAX_OUTPUT_BYTES, merge_output
 
 FILE_ERRORS = {
@@ -24,6 +24,15 @@ class TidepoolBackend(BaseSandbox):
     @property
     def id(self) -> str:
         return self.sandbox.id
+
+    @property
+    def incidents(self) -> tuple[Incident, ...]:
+        return self.sandbox.incidents
+
+    @property
+    def masked(self) -> bool:
+        """The machine may have changed a result. The harness's own results have no such field."""
+        return self.sandbox.masked
 
     def execute(self, command: str, *, timeout: int | None = None) -> ExecuteResponse:
         timeout = self._timeout if timeout is None else timeout

@@ -1,6 +1,7 @@
 """An environment for Harbor: `harbor run --env tidepool.adapters.harbor:TidepoolEnvironment`."""
 
 import asyncio
+import json
 import re
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -26,8 +27,9 @@ from .. import (
 )
 from ..egress import EgressPolicy
 from ..forks import make_name
+from ..incidents import merge_incidents, parse_incidents
 from ..records import Json
-from . import MAX_OUTPUT_BYTES, TTL_S
+from . import MAX_OUTPUT_BYTES, TTL_S, describe_incidents
 from .harbor_compose import ComposeTask, read_task
 
 # The trials of a task build one after the other, so that only the first one runs its steps.
@@ -228,10 +230,20 @@ class TidepoolEnvironment(BaseEnvironment):
             max_output=MAX_OUTPUT_BYTES,
             **options,
         )
+        if result.incidents:
+            self._record_incidents()
         if result.timed_out:
             # The same error as in Harbor's Docker environment.
             raise RuntimeError(f"Command timed out after {timeout_sec} seconds")
         return ExecResult(stdout=result.text, stderr=result.error_text, return_code=result.code)
+
+    def _record_incidents(self) -> None:
+        """Writes the mask beside the trial's result. A verifier may have its own environment."""
+        path = self.trial_paths.trial_dir / "tidepool-incidents.json"
+        earlier = parse_incidents(json.loads(path.read_text())) if path.exists() else ()
+        incidents = merge_incidents(earlier, self.sandbox.incidents)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(json.dumps(describe_incidents(incidents), indent=2))
 
     async def upload_file(self, source_path: Path | str, target_path: str) -> None:
         await self._files.upload(source_path, target_path)

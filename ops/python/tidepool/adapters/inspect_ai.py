@@ -20,14 +20,16 @@ from inspect_ai.util import (
     is_dockerfile,
     sandbox,
     sandboxenv,
+    store,
 )
 from inspect_ai.util import SandboxEnvironmentLimits as Limits
 from pydantic import BaseModel, TypeAdapter
 
 from .. import AsyncClient, AsyncSandbox, InvalidError, UnavailableError
 from ..forks import make_name
+from ..incidents import merge_incidents, parse_incidents
 from ..records import Json
-from . import TTL_S, adopt_sandbox
+from . import TTL_S, adopt_sandbox, describe_incidents
 from .compose import (
     Service,
     convert_project,
@@ -239,6 +241,10 @@ class TidepoolEnvironment(SandboxEnvironment):
                 )
         except InvalidError as error:
             return ExecResult(False, 126, "", str(error))
+        if result.incidents:
+            # The store of a sample reaches its scorer and its log. It may have several sandboxes.
+            earlier = parse_incidents(store().get("tidepool") or {})
+            store().set("tidepool", describe_incidents(merge_incidents(earlier, result.incidents)))
         if result.timed_out:
             message = f"the command timed out after {timeout} seconds"
             raise SandboxTimeoutError(message, result.text + result.error_text, reason="command")

@@ -16,7 +16,7 @@ from pydantic import BaseModel
 from .. import Client, InvalidError, Sandbox
 from ..blocking import is_loop_thread
 from ..forks import make_name
-from . import MAX_OUTPUT_BYTES, TTL_S, merge_output
+from . import MAX_OUTPUT_BYTES, TTL_S, describe_incidents, merge_output
 
 SUBMIT_LINE = "COMPLETE_TASK_AND_SUBMIT_FINAL_OUTPUT"
 
@@ -82,7 +82,7 @@ class TidepoolEnvironment:
             "environment": self.config.model_dump(mode="json"),
             "environment_type": f"{type(self).__module__}.{type(self).__name__}",
         }
-        return {"info": {"config": config}}
+        return {"info": {"config": config, "tidepool": describe_incidents(self.sandbox.incidents)}}
 
     @cached_property
     def _uname(self) -> dict[str, str]:

@@ -14,8 +14,9 @@ from agents.sandbox.snapshot import SnapshotBase, SnapshotSpec, resolve_snapshot
 from agents.sandbox.types import ExecResult, ExposedPortEndpoint, User
 from agents.sandbox.util.tar_utils import validate_tar_bytes
 
-from .. import AsyncClient, AsyncFiles, AsyncSandbox, NotFoundError
+from .. import AsyncClient, AsyncFiles, AsyncSandbox, Incident, NotFoundError
 from ..forks import make_name
+from ..incidents import merge_incidents
 from . import MAX_OUTPUT_BYTES, TTL_S, adopt_sandbox
 
 
@@ -33,6 +34,9 @@ class TidepoolState(SandboxSessionState):
     type: Literal["tidepool"] = "tidepool"
     sandbox_id: str
     options: TidepoolOptions
+    masked: bool = False
+    """The machine may have changed a result of this session."""
+    incidents: tuple[Incident, ...] = ()
 
 
 class TidepoolSession(BaseSandboxSession):
@@ -97,6 +101,8 @@ class TidepoolSession(BaseSandboxSession):
         result = await self.sandbox.exec(
             argv, env=env, user=user, timeout=timeout, max_output=MAX_OUTPUT_BYTES
         )
+        self.state.incidents = merge_incidents(self.state.incidents, self.sandbox.incidents)
+        self.state.masked |= self.sandbox.masked
         if result.timed_out:
             raise errors.ExecTimeoutError(command=command, timeout_s=timeout)
         return ExecResult(stdout=result.stdout, stderr=result.stderr, exit_code=result.code)

@@ -14,6 +14,7 @@ use tidepool_host_client::calls;
 use tidepool_proto::api::SandboxInfo;
 
 use crate::control::documents::{Page, describe_sandbox};
+use crate::control::incidents::{add_incidents, read_incidents};
 use crate::error::{Error, Result};
 use crate::gateway::Gateway;
 use crate::record::Record;
@@ -59,8 +60,10 @@ impl Filter {
 
 pub(super) async fn show_sandbox(sandbox: Sandbox) -> Result<Json<Value>> {
     let record = sandbox.read_record().await?;
-    let limits = sandbox.read_info().await?.limits;
-    Ok(Json(describe_sandbox(&sandbox, &record, limits)))
+    let info = sandbox.read_info().await?;
+    let incidents = read_incidents(&sandbox.gateway, Some(&sandbox.id)).await?;
+    let document = describe_sandbox(&sandbox, &record, info.limits);
+    Ok(Json(add_incidents(document, incidents.get(&info.id))))
 }
 
 pub(super) async fn list_sandboxes(
@@ -71,14 +74,16 @@ pub(super) async fn list_sandboxes(
     let is_wanted = filter.compile()?;
     let mut records = gateway.list_records().await?;
     let infos: Vec<SandboxInfo> = gateway.host.ask(calls::list_sandboxes()).await?;
-    let limits: HashMap<_, _> = infos.into_iter().map(|s| (s.name, s.limits)).collect();
-    records.retain(|(id, record)| is_wanted(record) && limits.contains_key(id));
+    let infos: HashMap<_, _> = infos.iter().map(|s| (s.name.as_str(), s)).collect();
+    records.retain(|(id, record)| is_wanted(record) && infos.contains_key(id.as_str()));
+    let incidents = read_incidents(&gateway, None).await?;
     Ok(page.answer(records, |id, record| {
         let sandbox = Sandbox {
             gateway: gateway.clone(),
             id: id.into(),
         };
-        describe_sandbox(&sandbox, record, limits[id])
+        let document = describe_sandbox(&sandbox, record, infos[id].limits);
+        add_incidents(document, incidents.get(&infos[id].id))
     }))
 }
 

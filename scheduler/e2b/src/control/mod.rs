@@ -4,6 +4,7 @@
 mod creation;
 mod documents;
 mod egress;
+mod incidents;
 mod lifecycle;
 mod listing;
 mod monitoring;

@@ -20,8 +20,9 @@ use super::member::Member;
 use super::socket::SocketListener;
 use crate::events::NewEvent;
 use crate::membership::pass::Pass;
-use crate::membership::peers::FORWARDED;
+use crate::membership::peers::{FORWARDED, NO_WAKE};
 use crate::membership::tls::TlsListener;
+use crate::operations::present::Access;
 use crate::sandbox::Sandbox;
 use crate::teams::Team;
 
@@ -115,6 +116,17 @@ pub(super) async fn identify_caller(
     request.extensions_mut().insert(actor);
     (request.extensions_mut()).insert(ConnectInfo(authority));
     request
+}
+
+impl<S: Sync> FromRequestParts<S> for Access {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(match parts.headers.contains_key(NO_WAKE) {
+            true => Self::ReadOnly,
+            false => Self::Write,
+        })
+    }
 }
 
 /// An extractor for the one who asked for a request, at whichever host.

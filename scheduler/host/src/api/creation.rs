@@ -18,7 +18,7 @@ use super::labels::OperatorClient;
 use super::responses::stream_work;
 use crate::cluster::entrypoint;
 use crate::cluster::search::{Search, ask_chosen};
-use crate::error::Result;
+use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::key::checked_key;
 use crate::operations::{create, groups};
@@ -76,16 +76,17 @@ impl Creation {
         let host = self.host.clone();
         let mut search = Search::for_creation(&host, &mut self.request).await?;
         loop {
+            let turn = search.wait_for_turn(&self.request.name, &self.report);
+            if client_left.run_until_cancelled(turn).await.is_none() {
+                return Err(HostError::failed("the client is gone"));
+            }
             let (target, why) = (search.choose_next().await, search.explain_choice());
             let created = match target {
                 None => self.create_here(&why).await,
                 Some(target) => self.create_there(&target, &why).await,
             };
             let Err(error) = created else { return created };
-            search.note_failure(error.clone(), &self.report).await?;
-            if client_left.is_cancelled() {
-                return Err(error);
-            }
+            search.note_failure(error, &self.report).await?;
         }
     }
 

@@ -29,8 +29,8 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(keep_ready))
 }
 
-/// The routes that wake a sleeping sandbox.
-pub(super) fn list_waking_routes() -> OpenApiRouter<Arc<Host>> {
+/// The route that wakes a sleeping sandbox, unless the request is a dry run.
+pub(super) fn list_merging_routes() -> OpenApiRouter<Arc<Host>> {
     OpenApiRouter::new().routes(routes!(merge_sandbox))
 }
 

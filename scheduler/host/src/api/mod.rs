@@ -60,7 +60,6 @@ use tidepool_proto::api::ApiError;
 use tidepool_proto::api::files::FileError;
 use tokio::net::{TcpListener, UnixListener};
 use utoipa::OpenApi;
-use utoipa_axum::router::OpenApiRouter;
 
 use self::actor::{Caller, identify_caller};
 use self::authority::Operator;
@@ -69,7 +68,6 @@ use self::socket::SocketListener;
 use crate::cluster::forwarding::{forward, forward_to_running, forward_to_running_or_waiting};
 use crate::daemon::Daemon;
 use crate::error::{Context, HostError, Result};
-use crate::host::Host;
 use crate::membership::tls::TlsListener;
 
 /// The routes that are in no list of routes, and the errors of all.
@@ -102,7 +100,8 @@ pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
         .merge_from(egress::list_own_routes().into_openapi())
         .merge_from(egress::list_forwarded_routes().into_openapi())
         .merge_from(egress::list_running_routes().into_openapi())
-        .merge_from(list_waking_routes().into_openapi())
+        .merge_from(sandboxes::list_waking_routes().into_openapi())
+        .merge_from(forks::list_merging_routes().into_openapi())
         .merge_from(sleep::list_routes().into_openapi())
         .merge_from(resize::list_routes().into_openapi())
         .merge_from(logs::list_routes().into_openapi())
@@ -111,10 +110,6 @@ pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
         .merge_from(inside::list_routes().into_openapi());
     format!("{:#}\n", document::complete_document(&all))
 });
-
-fn list_waking_routes() -> OpenApiRouter<Arc<Host>> {
-    sandboxes::list_waking_routes().merge(forks::list_waking_routes())
-}
 
 /// Builds the API's routes.
 fn router(daemon: Arc<Daemon>) -> Router {
@@ -130,8 +125,10 @@ fn router(daemon: Arc<Daemon>) -> Router {
     let to_running = from_fn_with_state(host.clone(), forward_to_running);
     let to_waiting = from_fn_with_state(host.clone(), forward_to_running_or_waiting);
     let awake = from_fn_with_state(host.clone(), sleep::keep_awake);
-    let of_holder = list_waking_routes()
+    let awake_to_merge = from_fn_with_state(host.clone(), sleep::keep_awake_to_merge);
+    let of_holder = sandboxes::list_waking_routes()
         .route_layer(awake.clone())
+        .merge(forks::list_merging_routes().route_layer(awake_to_merge))
         .merge(egress::list_forwarded_routes())
         .merge(forks::list_routes())
         .merge(logs::list_routes())

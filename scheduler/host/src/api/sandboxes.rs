@@ -32,6 +32,7 @@ use crate::error::{HostError, Result};
 use crate::host::{Host, listing};
 use crate::membership::peers::FORWARDED;
 use crate::operations::egress::add_waiting_writes;
+use crate::operations::present::Access;
 use crate::operations::restore::Restore;
 use crate::operations::salvage::salvage_sandbox;
 use crate::operations::volume_writers::mark_lost_volumes;
@@ -510,9 +511,10 @@ async fn remove_checkpoint(
 async fn compare_checkpoints(
     State(host): WithHost,
     Path(name): Path<String>,
+    access: Access,
     Query(q): Query<DiffQuery>,
 ) -> Result<Json<CheckpointDiff>> {
-    history::compare_checkpoints(&host, &name, &q.from, q.to.as_deref())
+    history::compare_checkpoints(&host, &name, &q.from, q.to.as_deref(), access)
         .await
         .map(Json)
 }

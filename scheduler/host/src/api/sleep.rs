@@ -6,26 +6,24 @@ use std::sync::Arc;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
-use axum::http::HeaderName;
 use axum::middleware::Next;
 use axum::response::Response;
 use http_body_util::BodyExt;
 use tidepool_basics::tasks;
-use tidepool_proto::api::SandboxInfo;
+use tidepool_proto::api::{MergeRequest, SandboxInfo};
 use tidepool_proto::{ErrorKind, ErrorReason};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::actor::Actor;
+use super::responses::MAX_REQUEST;
 use crate::cluster::forwarding::forward_to_running;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::membership::peers::NO_WAKE;
 use crate::operations::sleep::{sleep_now, use_sandbox};
 use crate::sandbox::Sandbox;
 use crate::sandbox::sleep::Use;
-
-/// Marks the request of a read-only token, also on its way to another host.
-pub(super) const NO_WAKE: HeaderName = HeaderName::from_static("tidepool-no-wake");
 
 pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
     OpenApiRouter::new().routes(routes!(put_to_sleep))
@@ -88,6 +86,25 @@ pub(super) async fn keep_awake(
         .run(request)
         .await
         .map(|body| Body::new(body.map_err(hold))))
+}
+
+/// As [`keep_awake`], but the dry run of a merge lets the sandbox sleep.
+pub(super) async fn keep_awake_to_merge(
+    host: State<Arc<Host>>,
+    parameters: Path<HashMap<String, String>>,
+    request: Request,
+    next: Next,
+) -> Result<Response> {
+    let (head, body) = request.into_parts();
+    let body = axum::body::to_bytes(body, MAX_REQUEST).await;
+    let body = body.map_err(|e| HostError::invalid(format!("cannot read the request: {e}")))?;
+    let applies = serde_json::from_slice::<MergeRequest>(&body).is_ok_and(|merge| merge.apply);
+    let request = Request::from_parts(head, body.into());
+    if applies {
+        keep_awake(host, parameters, request, next).await
+    } else {
+        Ok(next.run(request).await)
+    }
 }
 
 async fn use_if_awake(sandbox: &Sandbox) -> Result<Use> {

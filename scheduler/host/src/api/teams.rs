@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::{Extension, Json};
+use rand::seq::SliceRandom;
 use serde::Deserialize;
 use tidepool_basics::tasks;
 use tidepool_proto::api::PruneBuilds;
 use tidepool_proto::api::teams::*;
+use tidepool_proto::hosts::HostState;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -49,14 +51,28 @@ async fn read_authority(State(daemon): WithDaemon) -> String {
 /// Shows the sender of this request.
 #[utoipa::path(
     get, path = "/v1/caller", tag = "teams",
-    responses((status = 200, body = CallerInfo)),
+    params(CallerQuery), responses((status = 200, body = CallerInfo)),
 )]
-async fn show_caller(actor: Actor, member: Option<Extension<Member>>) -> Json<CallerInfo> {
-    Json(CallerInfo {
+async fn show_caller(
+    State(daemon): WithDaemon,
+    actor: Actor,
+    member: Option<Extension<Member>>,
+    Query(query): Query<CallerQuery>,
+) -> Result<Json<CallerInfo>> {
+    let mut hosts = Vec::new();
+    if query.with_hosts == Some(true) && daemon.host.membership.is_some() {
+        hosts = daemon.host.store.client.hosts().await?;
+        hosts.retain(|host| HostState::of(host.state).is_some_and(HostState::has_lease));
+        // The clients of a lost host must not all come to the same next host.
+        hosts.shuffle(&mut rand::rng());
+        hosts.truncate(MAX_SPARE_HOSTS);
+    }
+    Ok(Json(CallerInfo {
+        hosts: hosts.into_iter().map(|host| host.addr).collect(),
         team: actor.team().map(String::from),
         read_only: member.is_some_and(|member| member.is_read_only()),
         actor: actor.name,
-    })
+    }))
 }
 
 /// Lists the teams. Only for operators.

@@ -14,6 +14,7 @@ use utoipa_axum::routes;
 use super::actor::Actor;
 use crate::error::Result;
 use crate::host::{Host, overview};
+use crate::operations::present::Access;
 use crate::operations::{changes, patch, relatives, turn_output};
 
 type WithHost = State<Arc<Host>>;
@@ -106,9 +107,12 @@ async fn list_changed_lines(
 async fn make_patch(
     State(host): WithHost,
     Path(name): Path<String>,
+    access: Access,
     Query(query): Query<PatchQuery>,
 ) -> Result<Json<Patch>> {
-    patch::make_patch(&host, &name, query).await.map(Json)
+    patch::make_patch(&host, &name, query, access)
+        .await
+        .map(Json)
 }
 
 /// Reads a page of the output of a turn's command.

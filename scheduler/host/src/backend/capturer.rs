@@ -42,6 +42,12 @@ pub(crate) trait Capturer: Send + Sync {
     /// Looks whether processes ran since the last turn, besides init and the exempt pids inside.
     async fn read_activity(&self, is_exempt: &(dyn Fn(u32) -> bool + Sync)) -> ProcessActivity;
 
+    /// Returns whether the files may differ from those of the last checkpoint.
+    async fn may_have_new_files(&self) -> bool {
+        let activity = self.read_activity(&|_| false).await;
+        !matches!(activity, ProcessActivity::Rested)
+    }
+
     /// Indexes the own files of a frozen instance. The next capture reads all of them.
     async fn read_files(&mut self) -> Result<TreeIndex>;
 }

@@ -11,6 +11,7 @@ use crate::cluster::fleet::Fleet;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::restore::Restore;
+use crate::operations::restore::incidents::Occasion;
 
 /// Sandboxes that start at the same time on each host.
 const STARTS_PER_HOST: usize = 2;
@@ -92,7 +93,7 @@ async fn start_sandbox(
             .await?;
     }
     let Some(membership) = host.membership.as_deref() else {
-        let restore = Restore::unattended(host, &known);
+        let restore = Restore::unattended(host, &known, Occasion::Plan);
         let restored = restore.run(RestoreRequest::default()).await?;
         return Ok(restored.sandbox);
     };

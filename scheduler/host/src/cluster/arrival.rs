@@ -23,6 +23,7 @@ use crate::membership::moves::Wait;
 use crate::operations::fallback::revive_or_keep_files;
 use crate::operations::lifecycle::delete_sandbox;
 use crate::operations::restore::Restore;
+use crate::operations::restore::incidents::Occasion;
 use crate::sandbox::{Sandbox, TurnState, shorten};
 use crate::state::room::Promise;
 
@@ -119,9 +120,9 @@ async fn restore_assigned(
     let events = ArrivalEvents::begin(host, me, sandbox, assignment);
     let is_last = !host.locator().has_untried_host(assignment).await?;
     let revived = if is_last {
-        revive_or_keep_files(host, sandbox, state).await
+        revive_or_keep_files(host, sandbox, state, events.find_occasion()).await
     } else {
-        let restore = Restore::unattended(host, sandbox);
+        let restore = Restore::unattended(host, sandbox, events.find_occasion());
         restore.revive(state, &RestoreRequest::default()).await
     };
     if let Err(e) = &revived {
@@ -131,7 +132,7 @@ async fn restore_assigned(
         Ok(restored) => (restored, None),
         Err(e) if may_go_back(sandbox, me, assignment, &e) => {
             let why = shorten(&e.message, MAX_REASON);
-            let older = restore_older(host, sandbox, state).await?;
+            let older = restore_older(host, sandbox, state, events.find_occasion()).await?;
             (older.ok_or(e)?, Some(why))
         }
         Err(e) => return Err(e),
@@ -174,8 +175,9 @@ async fn restore_older(
     host: &Host,
     sandbox: &Arc<Sandbox>,
     state: &mut TurnState,
+    occasion: Occasion,
 ) -> Result<Option<RestoreInfo>> {
-    let restore = Restore::unattended(host, sandbox);
+    let restore = Restore::unattended(host, sandbox, occasion);
     for checkpoint in list_older_checkpoints(host, sandbox).await? {
         let older = RestoreRequest {
             checkpoint: Some(checkpoint.to_string()),

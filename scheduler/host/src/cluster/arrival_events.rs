@@ -4,13 +4,14 @@
 use std::time::Duration;
 
 use tidepool_proto::HostId;
-use tidepool_proto::api::{Arrival, RestoreInfo};
+use tidepool_proto::api::{Arrival, Incident, RestoreInfo};
 use tidepool_proto::hosts::Assignment;
 
 use crate::error::HostError;
 use crate::events::NewEvent;
 use crate::host::Host;
 use crate::metrics::METRICS;
+use crate::operations::restore::incidents::Occasion;
 use crate::sandbox::Sandbox;
 
 /// One attempt to restore an assigned sandbox.
@@ -22,6 +23,8 @@ pub(super) struct ArrivalEvents<'a> {
     is_failover: bool,
     /// This host has failed before. Its further attempts would fill the log.
     is_retry: bool,
+    /// The sandbox has run on this host under the same assignment.
+    is_return: bool,
 }
 
 impl<'a> ArrivalEvents<'a> {
@@ -40,6 +43,7 @@ impl<'a> ArrivalEvents<'a> {
             sandbox,
             assignment,
             is_failover: is_new && is_displaced,
+            is_return: !is_new,
             is_retry: assignment.refusals().any(|id| id == me.0),
         };
         if events.is_failover && !events.is_retry {
@@ -49,6 +53,16 @@ impl<'a> ArrivalEvents<'a> {
                 .note(events.describe("failover.started", message));
         }
         events
+    }
+
+    pub(super) fn find_occasion(&self) -> Occasion {
+        if self.is_failover {
+            Occasion::Setback(Incident::of_failover(&self.assignment.reason))
+        } else if self.is_return {
+            Occasion::Return
+        } else {
+            Occasion::Plan
+        }
     }
 
     fn describe(&self, kind: &str, message: String) -> NewEvent {

@@ -189,7 +189,17 @@ impl ExecRelay {
     /// Passes an event to the client. Returns whether to stop: it was the last, or nobody listens.
     async fn pass_on(&mut self, event: ExecEvent) -> bool {
         let is_last = matches!(event, ExecEvent::Exit { .. });
-        for new in self.output.pass(event) {
+        let events = self.output.pass(event);
+        if let Some(incident) = self.output.find_second_run().filter(|_| is_last)
+            && let Ok(sandbox) = self.host.sandboxes.find(&self.sandbox)
+        {
+            (self
+                .host
+                .events
+                .record(sandbox.describe_incident(&incident)))
+            .await;
+        }
+        for new in events {
             let _ = self.tx.send(new).await;
         }
         is_last || self.tx.is_closed()

@@ -2,7 +2,6 @@
 //! the last word: after a refusal, the [`Search`] goes on to the next one. The API calls this. See
 //! `docs/design/87-placement.md`.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::http::HeaderName;
@@ -21,6 +20,7 @@ use crate::operations::fork::describe_fork;
 use crate::operations::isolation::choose_isolation;
 use crate::progress::Reporter;
 use crate::sandbox::Sandbox;
+use crate::state::waiting_line::Place;
 
 /// The most hosts that are tried for one request, unless it waits.
 const MAX_TRIES: usize = 4;
@@ -28,6 +28,8 @@ const MAX_TRIES: usize = 4;
 const MAX_WAIT_S: u32 = 24 * 3600;
 /// The time between two tries of a request that waits for memory.
 const ROOM_POLL: Duration = Duration::from_millis(500);
+/// The time between two looks at the line of waiting creations.
+const LINE_POLL: Duration = Duration::from_millis(50);
 /// A request waits so long for an earlier try of itself that is under way on another host.
 const EARLIER_TRY_TIME: Duration = Duration::from_secs(10);
 const EARLIER_TRY_POLL: Duration = Duration::from_millis(50);
@@ -46,7 +48,7 @@ pub(crate) struct Search<'a> {
     /// How long the request waits for memory.
     patience: Duration,
     /// Set once the request has begun to wait.
-    wait: Option<Arc<()>>,
+    wait: Option<Place>,
 }
 
 enum Way {
@@ -138,6 +140,37 @@ impl<'a> Search<'a> {
         Ok(Self::new(host, way))
     }
 
+    /// Names the hosts that could take the request.
+    fn describe_wish(&self) -> String {
+        match &self.way {
+            Way::Here => String::new(),
+            Way::Named(named) => named.name.clone(),
+            Way::Advised(demand) => format!("{:?} {}", demand.needs, demand.isolation),
+        }
+    }
+
+    fn join_line(&mut self) -> &Place {
+        let (line, wish) = (&self.host.room.waiting_creations, self.describe_wish());
+        self.wait.get_or_insert_with(|| line.join(wish))
+    }
+
+    /// Lets a creation that may wait come after those that wait already. When its time has ended,
+    /// it gets one try.
+    pub(crate) async fn wait_for_turn(&mut self, name: &str, report: &Reporter) {
+        if self.wait.is_none() {
+            let line = &self.host.room.waiting_creations;
+            let must_wait = !self.patience.is_zero() && line.has_waiter(&self.describe_wish());
+            // A repeated request needs no room to find its first try.
+            if !must_wait || self.host.sandboxes.look_up(name).await.is_ok() {
+                return;
+            }
+            report.progress("waiting for memory", 0, None);
+        }
+        while !self.join_line().begin_try(Instant::now()) && self.began.elapsed() < self.patience {
+            tokio::time::sleep(LINE_POLL).await;
+        }
+    }
+
     /// Tells why the host of the next try gets a new sandbox.
     pub(crate) fn explain_choice(&self) -> String {
         let asked = self.host.config.choose_host_name();
@@ -183,7 +216,7 @@ impl<'a> Search<'a> {
             (demand.excluded).push(tried.unwrap_or_else(|| self.host.encode_id()));
         } else if lacks_room && elapsed < self.patience {
             report.progress("waiting for memory", 0, None);
-            self.wait.get_or_insert_with(|| self.host.room.begin_wait());
+            self.join_line().note_refusal();
             tokio::time::sleep(ROOM_POLL).await;
             if let Way::Advised(demand) = &mut self.way {
                 demand.excluded.clear();

@@ -61,6 +61,15 @@ impl ContainerCapturer {
         tasks::spawn_blocking(secure).await?
     }
 
+    /// Returns whether the inspector has seen a change of a file since the last turn.
+    pub(super) async fn has_dirtied_files(&self) -> bool {
+        let (inspector, running) = (self.host.inspector.clone(), &self.running);
+        let (slot, mark) = (running.observed.slot, running.mark);
+        let before = running.baseline.tasks.clone().unwrap_or_default();
+        let read = tasks::spawn_blocking(move || inspector.activity_since(slot, &mark, &before));
+        !matches!(read.await, Ok(Ok(activity)) if !activity.dirtied)
+    }
+
     /// Returns the failure of the disk in place of an error that it may have caused.
     pub(super) async fn blame_disk(&self, error: HostError) -> HostError {
         let Some(disk) = self.running.disk.clone() else {
@@ -152,6 +161,14 @@ impl Capturer for ContainerCapturer {
             None if !now.tasks.iter().any(counts) => ProcessActivity::NoneLeft,
             _ => ProcessActivity::MayHaveRun,
         }
+    }
+
+    async fn may_have_new_files(&self) -> bool {
+        let running = &self.running;
+        if running.index.is_none() || running.ignored.is_some() {
+            return true;
+        }
+        self.has_dirtied_files().await
     }
 
     async fn read_files(&mut self) -> Result<TreeIndex> {

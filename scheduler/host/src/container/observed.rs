@@ -8,7 +8,7 @@ use tidepool_fs::TreeIndex;
 use tidepool_fs::capture::LargeFiles;
 use tidepool_inspector::memory::MemoryFiles;
 use tidepool_inspector::observation::Baseline;
-use tidepool_inspector::{Inspector, SandboxSlot, TouchWatch};
+use tidepool_inspector::{Inspector, Mark, SandboxSlot, TouchWatch};
 use tidepool_proto::{SandboxId, TreeId};
 use tidepool_runtime::{HeldFile, SandboxName};
 
@@ -41,6 +41,8 @@ pub(crate) struct ObservedContainer {
     pub(crate) large_files: Option<Arc<Mutex<LargeFiles>>>,
     /// The state besides files at the end of the last turn. Unknown parts count as changed.
     pub(crate) baseline: Baseline,
+    /// The inspector's counters at the last turn.
+    pub(crate) mark: Mark,
     /// The dump of the last checkpoint if turns may keep it, or why it cannot be watched.
     pub(crate) watched_dump: Option<Result<WatchedDump, String>>,
     pub(crate) pages: Arc<Mutex<SandboxPages>>,

@@ -79,6 +79,7 @@ impl ObservedContainer {
         ignored_chunks: Option<HashSet<ChunkName>>,
     ) -> Result<()> {
         let observation = capture.observation;
+        self.mark = observation.mark;
         self.index = match capture.files {
             Some(files) => {
                 let index = Arc::new(files.captured.index);

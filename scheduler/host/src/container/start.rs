@@ -258,6 +258,7 @@ impl<'a> Starter<'a> {
             ignored: None,
             large_files: None,
             baseline: Baseline::default(),
+            mark: Default::default(),
             watched_dump: None,
             pages: Arc::default(),
         })

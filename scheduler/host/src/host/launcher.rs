@@ -270,6 +270,7 @@ impl Launcher {
             has_died: false,
             lacks_user_namespace: false,
             has_second_name: sandbox.has_second_name(),
+            untold: Default::default(),
         }
     }
 

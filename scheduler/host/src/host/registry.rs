@@ -193,6 +193,7 @@ impl Registry {
     /// As [`Self::look_up`], with the newest turn that the store has named.
     pub(crate) async fn look_up_with_head(&self, which: &str) -> Result<(Arc<Sandbox>, HeadGuess)> {
         let client = &self.context.store.client;
+        let asked_at = Instant::now();
         // Listed before the question, so that a sandbox that is made meanwhile is not forgotten.
         let (mut suspects, prefixed) = {
             let known = self.known.read();
@@ -219,7 +220,7 @@ impl Registry {
             suspects.extend(prefixed);
         }
         for record in &stored {
-            self.learn_sandbox(record)?;
+            self.learn_reading(record, asked_at)?;
         }
         for sandbox in suspects {
             let is_stored = stored.iter().any(|record| record.id == sandbox.id);
@@ -235,8 +236,9 @@ impl Registry {
     /// Learns the sandboxes of the store, and forgets those that are gone.
     pub(crate) async fn learn_all(&self) -> Result<()> {
         let mut stored_ids = BTreeSet::new();
+        let asked_at = Instant::now();
         for stored in self.context.store.client.sandboxes().await? {
-            self.learn_sandbox(&stored)?;
+            self.learn_reading(&stored, asked_at)?;
             stored_ids.insert(stored.id);
         }
         for sandbox in self.list_unsorted() {
@@ -261,6 +263,14 @@ impl Registry {
             *next = Instant::now() + (since.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE);
         }
         Ok(())
+    }
+
+    /// As [`Self::learn_sandbox`], for a record that was asked for at a known time.
+    fn learn_reading(&self, stored: &StoredSandbox, asked_at: Instant) -> Result<()> {
+        if let Some(known) = self.get(stored.id) {
+            known.check_versions(stored, asked_at);
+        }
+        self.learn_sandbox(stored).map(drop)
     }
 
     /// Returns the sandbox of a stored record, and adds it if it is new. Returns `None` if it

@@ -16,6 +16,9 @@ use crate::membership::certificate::HostCertificate;
 use crate::membership::links::Links;
 use crate::progress::Reporter;
 
+/// Marks the request of a read-only token, also on its way to another host.
+pub(crate) const NO_WAKE: HeaderName = HeaderName::from_static("tidepool-no-wake");
+
 /// Connects to other hosts. They answer each request themselves, and forward none.
 pub(crate) struct Peers {
     certificate: Arc<HostCertificate>,

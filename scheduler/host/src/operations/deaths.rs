@@ -17,10 +17,11 @@ use crate::error::{HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
 use crate::operations::fallback::{plan_retry, revive_or_keep_files};
+use crate::operations::restore::incidents::Occasion;
 use crate::sandbox::record::{LocalRecord, name_instance};
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 use crate::state::comebacks::Comeback;
-use crate::turn::oom_kills::count_oom_kills;
+use crate::turn::oom_kills::{count_oom_kills, is_harmed_by_shortage};
 
 /// Handles the deaths that the death watches report, as long as the daemon lives.
 pub(crate) async fn handle_deaths(host: Arc<Host>, mut deaths: UnboundedReceiver<SandboxId>) {
@@ -42,6 +43,7 @@ pub(crate) async fn handle_death(host: &Host, sandbox: &Arc<Sandbox>, state: &mu
     let has_died = |running: &&RunningSandbox| !running.instance.is_alive();
     let died = state.running.as_ref().filter(has_died);
     let just_died = died.is_some();
+    let is_harmed = died.is_some_and(|running| is_harmed_by_shortage(host, running));
     if let Some(running) = died {
         record_death(
             host,
@@ -66,7 +68,17 @@ pub(crate) async fn handle_death(host: &Host, sandbox: &Arc<Sandbox>, state: &mu
         }
         return;
     }
-    restore_dead(host, sandbox, state).await;
+    restore_dead(host, sandbox, state, explain_death(sandbox, is_harmed)).await;
+}
+
+/// `is_harmed` says that the host's lack of memory has killed the sandbox.
+fn explain_death(sandbox: &Sandbox, is_harmed: bool) -> Occasion {
+    match sandbox.info().last_death.map(|death| death.reason) {
+        _ if is_harmed => Occasion::Setback(Incident::of_memory_kill()),
+        Some(DeathReason::OutOfMemory) => Occasion::Plan,
+        Some(_) => Occasion::Setback(Incident::of_failover("its disk or its memory has failed")),
+        None => Occasion::Return,
+    }
 }
 
 /// Repeats the comebacks that have failed for a passing cause. In a cluster, the reconciler does
@@ -81,14 +93,19 @@ pub(crate) async fn retry_comebacks(host: &Host) {
             && let Ok(Some(comeback)) = host.comebacks.load(id)
             && comeback.epoch == state.epoch
         {
-            restore_dead(host, &sandbox, &mut state).await;
+            restore_dead(host, &sandbox, &mut state, explain_death(&sandbox, false)).await;
         }
     }
 }
 
-async fn restore_dead(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnState) {
+async fn restore_dead(
+    host: &Host,
+    sandbox: &Arc<Sandbox>,
+    state: &mut TurnState,
+    occasion: Occasion,
+) {
     let name = &sandbox.record.name;
-    match restore_if_owned(host, sandbox, state).await {
+    match restore_if_owned(host, sandbox, state, occasion).await {
         Ok(restored) => {
             tracing::info!(
                 sandbox = %name, turn = %restored.turn,
@@ -154,12 +171,13 @@ async fn restore_if_owned(
     host: &Host,
     sandbox: &Arc<Sandbox>,
     state: &mut TurnState,
+    occasion: Occasion,
 ) -> Result<RestoreInfo> {
     let known = host.store.client.sandbox(sandbox.id).await?;
     if known.is_none_or(|known| known.epoch != state.epoch) {
         return Err(HostError::conflict("another host has taken it over"));
     }
-    revive_or_keep_files(host, sandbox, state).await
+    revive_or_keep_files(host, sandbox, state, occasion).await
 }
 
 /// Records why a sandbox died. `own_end` is the instance's account, if it has ended itself. Call

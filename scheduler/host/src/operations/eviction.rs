@@ -5,16 +5,18 @@
 //! room, and passes it on. A host that is alone puts idle sandboxes to sleep instead.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tidepool_basics::tasks;
-use tidepool_proto::api::SandboxState;
+use tidepool_proto::api::{Incident, SandboxState};
+use tidepool_proto::turn::Verdict;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
 use crate::host::placement::is_idle;
+use crate::key::generate_key;
 use crate::membership::Membership;
 use crate::operations::give_up::{
     Processes, finish_model_requests, keep_instance, note_cut_requests, note_trouble,
@@ -23,6 +25,7 @@ use crate::operations::give_up::{
 use crate::operations::sleep::fall_asleep;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::turn::oom_kills::is_harmed_by_shortage;
+use crate::turn::record::build_host_record;
 
 /// No sandbox stands still for longer, whatever holds up the evictions.
 const MAX_HOLD: Duration = Duration::from_secs(60);
@@ -127,9 +130,28 @@ pub(crate) async fn rescue_sandbox(host: Arc<Host>, sandbox: Arc<Sandbox>) {
     let what = format!("goes on from turn {}", state.turn);
     let why = "its host ran out of memory before it could evict a sandbox";
     note_trouble(&host, &sandbox, "sandbox.unsaved", &what, why);
+    sandbox.note_incident(&host, &mut state, Incident::of_memory_kill());
+    if let Err(error) = commit_incidents(&host, &sandbox, &mut state).await {
+        tracing::warn!(sandbox = %sandbox.record.name, %error, "cannot record a kill");
+    }
     if let Err(error) = park_sandbox(&host, membership, &sandbox, &mut state).await {
         tracing::warn!(sandbox = %sandbox.record.name, %error, "cannot end a harmed instance");
     }
+}
+
+/// Commits a turn that names the last checkpoint, so that the next instance tells the incidents.
+async fn commit_incidents(host: &Host, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
+    let newest = host.store.newest_turn(sandbox.id).await?;
+    // A later turn would keep the restore from running a journaled command again.
+    let Some(newest) = newest.filter(|turn| turn.rerun().is_none()) else {
+        return Ok(());
+    };
+    let (key, text) = (generate_key("kill"), "(the host ran out of memory)".into());
+    let turn = newest.turn.next();
+    let mut record = build_host_record(turn, &key, text, Verdict::Clean, newest.checkpoint);
+    record.evidence.add_incidents(&state.list_untold());
+    record.conversation.unseen_from = newest.conversation.unseen_from;
+    sandbox.commit_record(host, state, &record).await
 }
 
 /// Freezes a sandbox until `release`. Its state stays locked, so its commands and turns wait.
@@ -148,10 +170,12 @@ pub(crate) async fn hold_sandbox(
         tracing::warn!(sandbox = %sandbox.record.name, %error, "cannot freeze a growing sandbox");
         return;
     }
+    let since = Instant::now();
     tokio::select! {
         _ = tokio::time::timeout(MAX_HOLD, release.cancelled()) => {}
         _ = host.wait_for_lost_lease() => {}
     }
+    running.jobs.note_freeze(since.elapsed().as_millis() as u64);
     running.update_pause_mark(&host);
     thaw_instance(&host, &sandbox, running.instance.clone()).await;
 }

@@ -11,6 +11,7 @@ use crate::backend::FILES_ONLY_OFFER;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::restore::Restore;
+use crate::operations::restore::incidents::Occasion;
 use crate::sandbox::{Sandbox, TurnState};
 
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
@@ -38,8 +39,9 @@ pub(crate) async fn revive_or_keep_files(
     host: &Host,
     sandbox: &Arc<Sandbox>,
     state: &mut TurnState,
+    occasion: Occasion,
 ) -> Result<RestoreInfo> {
-    let restore = Restore::unattended(host, sandbox);
+    let restore = Restore::unattended(host, sandbox, occasion);
     let mut request = RestoreRequest::default();
     let mut reason = String::new();
     for _ in 0..2 {
@@ -56,6 +58,7 @@ pub(crate) async fn revive_or_keep_files(
         }
     }
     request.files_only = true;
+    let restore = restore.without_processes(reason.clone());
     let restored = restore.revive(state, &request).await?;
     tracing::error!(
         sandbox = %sandbox.record.name, checkpoint = %restored.checkpoint, error = reason,

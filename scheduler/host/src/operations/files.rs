@@ -11,7 +11,8 @@ use serde::de::DeserializeOwned;
 use tidepool_basics::tasks;
 use tidepool_proto::api::files::*;
 use tidepool_proto::api::{ExecEvent, ExecRequest};
-use tidepool_proto::turn::ExitStatus;
+use tidepool_proto::turn::{ExitStatus, TurnRecord};
+use tidepool_proto::turn_notes::TurnNote;
 use tidepool_proto::{ErrorKind, ErrorReason};
 use tidepool_runtime::{ExitStatus as JobStatus, JobControl};
 use tokio::sync::mpsc;
@@ -20,6 +21,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::key::checked_key;
 use crate::operations::exec::{check_request, run_exec};
+use crate::operations::replays::note_replayed_change;
 use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::commands::MAX_COMMAND;
 use crate::sandbox::file_job::{FileJob, FileResult, ToolSetup, are_anchored, check_exit};
@@ -31,6 +33,8 @@ use crate::turn::command::FinishedCommand;
 const MAX_DOCUMENT: usize = 48 << 20;
 /// Uploads up to this size are buffered in memory and written one at a time.
 const SMALL_FILE: usize = 1 << 20;
+/// The hex digits of a content's digest that a turn keeps.
+const DIGEST_DIGITS: usize = 32;
 
 /// The files of one sandbox, as one user sees them.
 pub(crate) struct Files {
@@ -115,11 +119,14 @@ impl Files {
         let place = self.service.as_ref().map(|service| format!("[{service}] "));
         let description = format!("{}({operation} {})", place.unwrap_or_default(), query.path);
         let description = shorten(&description, MAX_COMMAND);
-        let turn =
+        let mut turn =
             FinishedCommand::of_command(checked_key(query.key.clone(), "write")?, description);
-        if !query.defer && self.is_committed(&turn).await? {
+        if !query.defer
+            && let Some(first) = self.find_committed(&turn).await?
+        {
             // A repeated request writes nothing. `None` discards the upload.
-            send_content(content, None).await?;
+            check_content(&first, &send_content(content, None, query).await?)?;
+            note_replayed_change(&self.host, &self.sandbox, &first).await?;
             return self.describe_path(&query.path).await;
         }
         let mode = query.mode.map(|mode| mode.to_string());
@@ -129,10 +136,10 @@ impl Files {
         let setup = self.set_up_tool(metadata.map(|json| format!("--metadata={json}")));
         let job = FileJob::start(&self.sandbox, &arguments, setup.await?).await?;
         let copy = job.copy.clone();
-        let sent = send_content(content, Some(job.control()));
+        let sent = send_content(content, Some(job.control()), query);
         // The inner `Ok` delays a failure of the tool until the upload ends: clients read no answer
         // before that.
-        let ((), written) = tokio::try_join!(sent, async { Ok(read_document(job).await) })?;
+        let (digest, written) = tokio::try_join!(sent, async { Ok(read_document(job).await) })?;
         let written = written?;
         if query.defer {
             return Ok(written);
@@ -141,15 +148,18 @@ impl Files {
         let TurnGuard { state, boundary } = &mut self.sandbox.begin_turn().await;
         self.sandbox.running_as(&copy, state)?;
         // The same request may have come twice.
-        if !self.is_committed(&turn).await? {
-            self.sandbox
-                .end_turn(&self.host, state, turn, Some(boundary))
-                .await?;
+        if let Some(first) = self.find_committed(&turn).await? {
+            check_content(&first, &digest)?;
+            return Ok(written);
         }
+        turn.content = Some(digest).filter(|_| !query.key.is_empty());
+        self.sandbox
+            .end_turn(&self.host, state, turn, Some(boundary))
+            .await?;
         Ok(written)
     }
 
-    async fn is_committed(&self, turn: &FinishedCommand) -> Result<bool> {
+    async fn find_committed(&self, turn: &FinishedCommand) -> Result<Option<TurnRecord>> {
         match self
             .host
             .store
@@ -162,7 +172,7 @@ impl Files {
                     "key {key} belongs to {command:?}; choose another"
                 )))
             }
-            found => Ok(found.is_some()),
+            found => Ok(found.map(|first| first.record)),
         }
     }
 
@@ -287,11 +297,32 @@ impl Files {
     }
 }
 
-/// Reads a body to its end, and passes it to the tool until the tool stops accepting input.
-async fn send_content(content: Body, mut tool: Option<JobControl>) -> Result<()> {
+/// Refuses a repeated write with other content. The turns of releases before 0.6 have no digest.
+fn check_content(first: &TurnRecord, digest: &str) -> Result<()> {
+    let mut notes = first.evidence.iter_notes();
+    if notes.any(|note| matches!(note, TurnNote::Content(own) if own != digest)) {
+        return Err(HostError::conflict(format!(
+            "key {} belongs to turn {}, which wrote other content or another mode; choose another \
+             key",
+            first.key, first.turn
+        )));
+    }
+    Ok(())
+}
+
+/// Reads a body to its end, and passes it to the tool until the tool stops accepting input. Returns
+/// the digest of the content and the mode.
+async fn send_content(
+    content: Body,
+    mut tool: Option<JobControl>,
+    query: &FileQuery,
+) -> Result<String> {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&query.mode.map_or(u64::MAX, u64::from).to_le_bytes());
     let mut pieces = content.into_data_stream();
     while let Some(piece) = pieces.next().await {
         let piece = piece.map_err(describe_broken_upload)?;
+        hasher.update(&piece);
         if let Some(input) = &tool
             && input.stdin(&piece).await.is_err()
         {
@@ -302,7 +333,7 @@ async fn send_content(content: Body, mut tool: Option<JobControl>) -> Result<()>
         // If this fails, the tool's output tells why.
         let _ = input.close_stdin().await;
     }
-    Ok(())
+    Ok(hasher.finalize().to_hex()[..DIGEST_DIGITS].to_owned())
 }
 
 fn describe_broken_upload(e: axum::Error) -> HostError {

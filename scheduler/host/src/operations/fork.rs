@@ -17,6 +17,7 @@ use crate::backend::Staged;
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::ready::entry::Claim;
 use crate::host::ready::order::{Order, Purpose, Source};
 use crate::operations::checkpoint::take_newest_checkpoint;
 use crate::operations::create::{
@@ -32,6 +33,7 @@ use crate::operations::reboot::note_due_start;
 use crate::operations::repeated::{
     describe_complete, describe_repeated, find_made, verify_repeated,
 };
+use crate::operations::restore::incidents::describe_lost_processes;
 use crate::operations::verification::verify_checkpoint;
 use crate::progress::Reporter;
 use crate::sandbox::origin::Origin;
@@ -103,7 +105,10 @@ pub(crate) async fn fork_sandbox(
             }
             // The name may be taken by an earlier try of this request. Otherwise this fails.
             let made = find_made(host, &request.name, origin.as_ref(), e).await?;
-            let mut info = describe_repeated(describe_complete(host, &made).await?, since)?;
+            let info = describe_complete(host, &made).await?;
+            let first = host.store.read_turns(made.id, FIRST_TURN, 1).await?.pop();
+            let incidents = first.map(|turn| turn.record.list_untold());
+            let mut info = describe_repeated(info, incidents.unwrap_or_default(), since)?;
             if request.verify {
                 verify_repeated(host, &mut info, request.files_only, &report).await?;
             }
@@ -111,6 +116,9 @@ pub(crate) async fn fork_sandbox(
         }
     };
     let ready_for_ms = ready.as_ref().map(|(claim, _)| claim.waited_ms);
+    let claim = ready.as_ref().map(|(claim, _)| claim);
+    let counted_wait = claim.and_then(Claim::find_counted_wait);
+    let incidents = list_incidents(&notes, &request, claim);
     // From now on, the end of the fork removes the instance.
     let ready = ready.map(|(claim, instance)| {
         claim.keep();
@@ -135,7 +143,7 @@ pub(crate) async fn fork_sandbox(
         if request.verify {
             verified_bytes = verify_checkpoint(&host.store, &manifest, &report).await?;
         }
-        let committed = commit_fork(host, &parent, checkpoint, &manifest);
+        let committed = commit_fork(host, &parent, checkpoint, &manifest, &incidents);
         if request.stopped {
             committed.await?;
             shelve_fork(host, &fork, &mut state, manifest).await?;
@@ -166,6 +174,12 @@ pub(crate) async fn fork_sandbox(
             return Err(e.context(format!("forking {}", parent.record.name)));
         }
     };
+    for incident in incidents.iter() {
+        fork.note_incident(host, &mut state, incident.clone());
+    }
+    if let Some((running, ms)) = state.running.as_ref().zip(counted_wait) {
+        running.count_pause(ms).await;
+    }
     if let Some(order) = order.filter(|_| company == Company::Single) {
         host.ready.expect_more(&order, &parent);
     }
@@ -180,11 +194,26 @@ pub(crate) async fn fork_sandbox(
         processes_lost: notes.lacks_processes,
         fetched_bytes,
         ready_for_ms,
+        masked: incidents.is_masked(),
+        incidents,
         salvaged: None,
         writes_not_undone: list_writes_after(&fork, &notes.ledger),
         fetch_ms: 0,
         duration_ms: since.elapsed().as_millis() as u64,
     })
+}
+
+/// Lists the incidents with which a fork begins.
+fn list_incidents(
+    notes: &CheckpointNotes,
+    request: &ForkRequest,
+    claim: Option<&Claim>,
+) -> Incidents {
+    let mut incidents = notes.harm.clone();
+    let is_loss_wanted = request.files_only || notes.drops_memory;
+    incidents.extend(describe_lost_processes(notes).filter(|_| !is_loss_wanted));
+    incidents.extend(claim.and_then(Claim::describe_clock_jump));
+    incidents
 }
 
 /// Describes the start of a fork whose request has no options.
@@ -273,6 +302,7 @@ fn plan_fork(
         // The notes tell of processes and commands that the fork never had.
         let kept = CheckpointNotes {
             ledger: plan.notes.ledger.clone(),
+            harm: list_incidents(&plan.notes, request, None),
             ..CheckpointNotes::default()
         };
         plan.manifest.spec = host.store.seal_spec(&spec, &kept);
@@ -341,11 +371,13 @@ async fn commit_fork(
     parent: &Sandbox,
     checkpoint: CheckpointId,
     manifest: &Manifest,
+    incidents: &Incidents,
 ) -> Result<()> {
     let encoded = manifest.encode();
     let id = Manifest::id_of(&encoded);
     let description = format!("(fork of {} at {})", parent.record.name, checkpoint.short());
     let mut record = build_host_record(FIRST_TURN, "fork", description, manifest.verdict, id);
+    record.evidence.add_incidents(incidents);
     record.stats.sent_bytes = encoded.len() as u64;
     let (key, sealed) = host.store.seal_turn(manifest.sandbox, &record);
     let mut commit = Commit {

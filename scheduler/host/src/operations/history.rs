@@ -1,5 +1,7 @@
 //! Lists, compares and removes the turns and checkpoints of a sandbox. The API calls this.
 
+use std::sync::Arc;
+
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{CheckpointId, TurnNo};
@@ -7,6 +9,7 @@ use tidepool_proto::{CheckpointId, TurnNo};
 use crate::error::Result;
 use crate::host::Host;
 use crate::operations::checkpoint::find_newest_checkpoint;
+use crate::operations::present::{Access, save_present_here};
 use crate::store::records::StoredTurn;
 
 /// Lists a sandbox's turns from `from` on.
@@ -61,18 +64,20 @@ pub(crate) async fn remove_checkpoint(
     Ok(info)
 }
 
-/// Compares two checkpoints of a sandbox. Without `to`, it takes that of the newest turn.
+/// Compares two checkpoints of a sandbox. Without `to`, it takes the present state.
 pub(crate) async fn compare_checkpoints(
-    host: &Host,
+    host: &Arc<Host>,
     which: &str,
     from: &str,
     to: Option<&str>,
+    access: Access,
 ) -> Result<CheckpointDiff> {
     // The most changed paths in an answer.
     const LIMIT: usize = 10_000;
     let sandbox = host.sandboxes.find(which)?;
     sandbox.wait_for_deferred_checkpoint().await;
     let (from_id, before) = host.store.resolve_checkpoint(sandbox.id, from).await?;
+    let has_newer_changes = to.is_none() && save_present_here(host, &sandbox, access).await;
     let (to_id, after) = match to {
         Some(to) => host.store.resolve_checkpoint(sandbox.id, to).await?,
         None => find_newest_checkpoint(host, &sandbox).await?,
@@ -84,6 +89,7 @@ pub(crate) async fn compare_checkpoints(
         paths: found.changes,
         truncated: found.truncated,
         processes_differ: before.processes != after.processes,
+        has_newer_changes: Some(has_newer_changes),
     })
 }
 

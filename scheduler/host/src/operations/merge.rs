@@ -28,9 +28,12 @@ use crate::operations::checkpoint::{
 };
 use crate::operations::deaths::handle_death;
 use crate::operations::lineage::find_common_checkpoint;
+use crate::operations::present::{Access, save_present};
+use crate::operations::replays::{judge_replay, log_replay};
 use crate::progress::Reporter;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 use crate::store::history::restore_error;
+use crate::store::records::StoredTurn;
 use crate::store::transfer::{Fetcher, source_error};
 use crate::turn::command::FinishedCommand;
 
@@ -47,6 +50,8 @@ struct SandboxMerge {
     base: (CheckpointId, Manifest),
     theirs: (CheckpointId, Manifest),
     prefer: Option<MergeSide>,
+    /// A sandbox may have changes that the compared checkpoints lack.
+    has_newer_changes: bool,
 }
 
 /// Merges the file changes of another sandbox, or tells what that would change.
@@ -67,8 +72,17 @@ pub(crate) async fn merge_sandbox(
     }
     sandbox.wait_for_deferred_checkpoint().await;
     other.wait_for_deferred_checkpoint().await;
+    let base = find_common_checkpoint(&host.store, &other, &sandbox).await?;
+    // A merge that is applied takes its own checkpoints of the sandboxes that run here.
+    let mut has_newer_changes = false;
+    for side in [&other, &sandbox] {
+        if !request.apply || side.instance().is_none() {
+            has_newer_changes |= save_present(&host, side, Access::Write).await;
+        }
+    }
     let merge = SandboxMerge {
-        base: find_common_checkpoint(&host.store, &other, &sandbox).await?,
+        base,
+        has_newer_changes,
         theirs: if request.apply {
             take_newest_checkpoint(&host, &other, &report).await?
         } else {
@@ -104,6 +118,7 @@ pub(super) async fn apply_upper(
         base,
         theirs,
         prefer: Some(MergeSide::Theirs),
+        has_newer_changes: false,
     };
     let silent = Reporter::silent();
     let (found, trees) = merge.compare(merge.base.1.upper, &silent).await?;
@@ -127,7 +142,7 @@ impl SandboxMerge {
         let (host, sandbox) = (&self.host, &self.sandbox);
         let mut state = sandbox.begin_turn().await;
         if let Some(turn) = host.store.find_turn(sandbox.id, &key).await? {
-            return self.replay(turn.info());
+            return self.replay(turn).await;
         }
         handle_death(host, sandbox, &mut state).await;
         sandbox.active_here(&mut state)?;
@@ -159,13 +174,17 @@ impl SandboxMerge {
     }
 
     /// Answers a repeated request with the turn of the first one.
-    fn replay(&self, turn: TurnInfo) -> Result<MergeInfo> {
+    async fn replay(&self, first: StoredTurn) -> Result<MergeInfo> {
+        let mut turn = first.info();
         if turn.status.is_some() {
             return Err(HostError::conflict(format!(
                 "key {} is that of turn {}, which ran a command; choose another key",
                 turn.key, turn.turn
             )));
         }
+        let incident = judge_replay(&self.host, &self.sandbox, &first.record).await?;
+        log_replay(&self.host, &self.sandbox, &first.record, &incident).await;
+        turn.add_incident(incident);
         Ok(self.describe(Merge::default(), Some(turn)))
     }
 
@@ -279,6 +298,7 @@ impl SandboxMerge {
             conflicts,
             truncated,
             turn,
+            has_newer_changes: self.has_newer_changes,
         }
     }
 }

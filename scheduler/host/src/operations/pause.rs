@@ -50,7 +50,11 @@ pub(crate) async fn resume_sandbox(host: &Host, which: &str) -> Result<SandboxIn
     running.local.is_pause_saved = false;
     sandbox.dir.save(&running.local)?;
     sandbox.write_pause(&host.store, epoch, None).await?;
+    let paused_ms = running.local.paused.then_some(running.local.paused_ms);
     set_frozen(host, &sandbox, running, false).await?;
+    if let Some(since_ms) = paused_ms {
+        running.count_pause(now_ms().saturating_sub(since_ms)).await;
+    }
     if running.are_jobs_unlisted
         && let Err(e) = host.launcher.take_over_jobs(&sandbox, running, false).await
     {

@@ -22,6 +22,7 @@ use crate::operations::give_up::{
     Processes, note_cut_requests, note_lost_changes, note_lost_processes, rescue_files,
     save_instance,
 };
+use crate::operations::restore::incidents::Occasion;
 use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::state::boot::{is_older_than_boot, read_boot_id};
@@ -159,7 +160,7 @@ async fn bring_back(
                 .write_pause(&host.store, state.epoch, since_ms)
                 .await?;
         }
-        revive_or_keep_files(host, sandbox, &mut state).await
+        revive_or_keep_files(host, sandbox, &mut state, Occasion::Return).await
     };
     if let Err(e) = revived.await {
         sandbox.advance(&state, LifeEvent::Ended);

@@ -103,7 +103,7 @@ async fn remove_remains(host: &Host, sandbox: &Sandbox, state: &mut TurnState) {
 
 /// Takes over a sandbox if it runs here under the store's epoch. Returns whether it did so.
 async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnState) -> Result<bool> {
-    let Some(local) = sandbox.dir.load()? else {
+    let Some(mut local) = sandbox.dir.load()? else {
         return Ok(false);
     };
     if local.epoch != state.epoch {
@@ -116,7 +116,8 @@ async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnStat
         }
         return Ok(false);
     }
-    let newest = sandbox.load_newest_if_journaled(host).await?;
+    let newest = host.store.newest_turn(sandbox.id).await?;
+    newest.iter().for_each(|turn| local.untold.catch_up(turn));
     state.inherit_divergence(newest.as_ref());
     if let Some(rerun) = newest.as_ref().map(Rerun::of).transpose()?.flatten() {
         if rerun.epoch != local.epoch {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tidepool_host_client::calls;
-use tidepool_proto::api::{RestoreInfo, SandboxInfo};
+use tidepool_proto::api::{Incidents, RestoreInfo, SandboxInfo};
 use tidepool_proto::{ErrorKind, ErrorReason, TurnNo};
 
 use crate::error::{HostError, Result};
@@ -96,7 +96,11 @@ async fn ask_holder(host: &Host, sandbox: &Sandbox) -> Result<SandboxInfo> {
 }
 
 /// Answers a request that was carried out before. Nothing is restored or fetched for it.
-pub(crate) fn describe_repeated(sandbox: SandboxInfo, since: Instant) -> Result<RestoreInfo> {
+pub(crate) fn describe_repeated(
+    sandbox: SandboxInfo,
+    incidents: Incidents,
+    since: Instant,
+) -> Result<RestoreInfo> {
     let checkpoint = sandbox.checkpoint.ok_or_else(|| {
         HostError::not_found(format!("{} has no checkpoint any more", sandbox.name))
     })?;
@@ -109,6 +113,8 @@ pub(crate) fn describe_repeated(sandbox: SandboxInfo, since: Instant) -> Result<
         processes_restored: 0,
         processes_lost: None,
         ready_for_ms: None,
+        masked: incidents.is_masked(),
+        incidents,
         fetched_bytes: 0,
         salvaged: None,
         writes_not_undone: Vec::new(),

@@ -13,6 +13,7 @@ use crate::operations::deaths::handle_death;
 use crate::operations::give_up::{Processes, finish_model_requests, keep_instance, save_instance};
 use crate::operations::quotas::QuotaShare;
 use crate::operations::restore::Restore;
+use crate::operations::restore::incidents::Occasion;
 use crate::sandbox::limits::{check_resizable, read_limits, set_limits};
 use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{Sandbox, TurnState};
@@ -203,7 +204,7 @@ async fn replace_disk(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnState
         let text = format!("a restore would lose its processes: {why}");
         return Err(HostError::conflict(text));
     }
-    let restore = Restore::unattended(host, sandbox);
+    let restore = Restore::unattended(host, sandbox, Occasion::Plan);
     let renewed = restore.renew_instance(state).await;
     if let Some(running) = &mut state.running {
         running.update_pause_mark(host);

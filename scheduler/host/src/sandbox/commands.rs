@@ -25,6 +25,8 @@ pub(crate) struct RunningCommand {
     pub(crate) started_ms: u64,
     /// It has input that cannot be sent twice.
     pub(crate) is_interactive: bool,
+    /// It has a terminal or input, in the foreground or in the background.
+    pub(crate) has_input: bool,
     /// Closed when the client is gone.
     pub(crate) client: mpsc::WeakSender<ExecEvent>,
     /// It has asked init for a new job, which init lists before the program runs.

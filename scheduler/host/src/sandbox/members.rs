@@ -2,6 +2,7 @@
 //! has one without a name.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tidepool_proto::TreeId;
 use tidepool_proto::api::groups::Service;
@@ -13,6 +14,9 @@ use crate::error::{HostError, Result};
 use crate::key::is_file_job;
 use crate::sandbox::record::SandboxRecord;
 use crate::sandbox::{RunningSandbox, Sandbox};
+
+/// The longest wait for a question about freezes. Init is frozen while its host has no lease.
+pub(crate) const INIT_TIME: Duration = Duration::from_secs(2);
 
 impl SandboxRecord {
     /// Finds the service that a request means. A sandbox that is no group has none.
@@ -113,6 +117,14 @@ pub(crate) async fn list_running(
 impl RunningSandbox {
     pub(crate) fn list_members(&self) -> Vec<Member> {
         list_members(&self.instance, &self.init)
+    }
+
+    /// Lets the freeze that has just ended count against the time limits of commands.
+    pub(crate) async fn count_pause(&self, ms: u64) {
+        for member in self.list_members() {
+            // An older init refuses, and counts every freeze.
+            let _ = tokio::time::timeout(INIT_TIME, member.init.count_pause(ms)).await;
+        }
     }
 }
 

@@ -11,6 +11,7 @@ pub(crate) mod file_job;
 pub(crate) mod guard;
 pub(crate) mod hooks;
 pub(crate) mod ignore_rules;
+pub(crate) mod incidents;
 mod life;
 pub(crate) mod limits;
 pub(crate) mod log_keeper;

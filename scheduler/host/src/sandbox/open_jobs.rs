@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use tidepool_proto::api::{Incident, Incidents};
 use tidepool_scheduler_core::capture_policy::ProcessChanges;
 use tokio_util::sync::DropGuard;
 
@@ -26,6 +27,15 @@ struct OpenJob {
     checkpoints: Option<Arc<DropGuard>>,
     /// Its service in a group, if that is known.
     service: Option<String>,
+    troubles: JobTroubles,
+}
+
+/// What the machine did to a job while this host knew the job.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct JobTroubles {
+    pub(crate) incidents: Incidents,
+    /// The sum of the freezes for a move or for lack of memory, if there was one.
+    pub(crate) frozen_ms: Option<u64>,
 }
 
 /// The open jobs of one running sandbox, by their keys.
@@ -57,8 +67,28 @@ impl OpenJobs {
         }
     }
 
-    pub(crate) fn remove(&mut self, key: &str) {
-        self.by_key.remove(key);
+    pub(crate) fn remove(&mut self, key: &str) -> JobTroubles {
+        let job = self.by_key.remove(key);
+        job.map(|job| job.troubles).unwrap_or_default()
+    }
+
+    /// Opens a job again whose turn could not be committed.
+    pub(crate) fn reopen(&mut self, key: String, troubles: JobTroubles) {
+        self.by_key.entry(key).or_default().troubles = troubles;
+    }
+
+    /// Lets the results of all open jobs tell of an incident.
+    pub(crate) fn note_incident(&mut self, incident: &Incident) {
+        for job in self.by_key.values_mut() {
+            job.troubles.incidents.add(incident.clone());
+        }
+    }
+
+    /// Lets the results of all open jobs tell of a freeze that the host has chosen.
+    pub(crate) fn note_freeze(&mut self, ms: u64) {
+        for job in self.by_key.values_mut() {
+            *job.troubles.frozen_ms.get_or_insert(0) += ms;
+        }
     }
 
     /// Lists the keys of the jobs that cannot resume from files.

@@ -1,7 +1,7 @@
 //! The pause or the sleep of a sandbox in the store, where its next host finds it. Pauses, resumes
 //! and restores call this: see `docs/design/67-pauses.md`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tidepool_proto::api::OnExpiry;
 use tidepool_proto::manifest::Manifest;
@@ -103,8 +103,10 @@ impl Sandbox {
         &self,
         store: &Store,
     ) -> Result<(StoredSandbox, SandboxRecord)> {
+        let asked_at = Instant::now();
         let stored = store.client.sandbox(self.id).await?;
         let stored = stored.ok_or_else(|| self.describe_removal())?;
+        self.check_versions(&stored, asked_at);
         let record = self.open_record(store, &stored)?;
         Ok((stored, record))
     }

@@ -19,6 +19,7 @@ use tidepool_store_client::SandboxRecord as StoredSandbox;
 
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{Context, HostError, Result};
+use crate::sandbox::incidents::Untold;
 use crate::sandbox::origin::Origin;
 use crate::sandbox::unknown_fields::UnknownFields;
 use crate::state::synced_file::write_synced;
@@ -252,6 +253,8 @@ pub struct LocalRecord {
     /// An instance that starts beside its predecessor takes the other of two names.
     #[serde(default)]
     pub has_second_name: bool,
+    #[serde(default)]
+    pub untold: Untold,
 }
 
 impl SandboxDir {

@@ -9,7 +9,7 @@ use tokio::sync::{OwnedRwLockReadGuard, RwLock, RwLockWriteGuard};
 #[derive(Default)]
 pub(crate) struct SleepState {
     /// The version of the stored record that was last seen, and its `asleep_since_ms`.
-    known: Mutex<(u64, Option<u64>)>,
+    known: Mutex<(Option<u64>, Option<u64>)>,
     /// Requests share the lock. It holds the end of the last one.
     uses: Arc<RwLock<Mutex<Option<Instant>>>>,
     /// Each open [`Work`] has a reference. It holds the end of the last one.
@@ -50,14 +50,18 @@ impl SleepState {
     }
 
     pub(crate) fn is_older_than(&self, version: u64) -> bool {
-        self.known.lock().0 < version
+        self.known.lock().0 < Some(version)
     }
 
     pub(crate) fn learn(&self, version: u64, since_ms: Option<u64>) {
         let mut known = self.known.lock();
-        if known.0 <= version {
-            *known = (version, since_ms);
+        if known.0 <= Some(version) {
+            *known = (Some(version), since_ms);
         }
+    }
+
+    pub(crate) fn forget_version(&self) {
+        self.known.lock().0 = None;
     }
 
     /// Waits if the sandbox is falling asleep.

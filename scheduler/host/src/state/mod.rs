@@ -16,3 +16,4 @@ pub(crate) mod room;
 pub(crate) mod settings;
 pub mod state_dir;
 pub mod synced_file;
+pub(crate) mod waiting_line;

@@ -13,6 +13,7 @@ use tidepool_runtime::TotalMemory;
 use tokio::sync::Notify;
 
 use crate::error::{Context, HostError, Result};
+use crate::state::waiting_line::WaitingLine;
 
 /// The time between two readings of the used memory, below and above half of the total.
 const SLOW_POLL: Duration = Duration::from_millis(100);
@@ -40,8 +41,7 @@ pub(crate) struct Room {
     is_busy: AtomicBool,
     debts: Mutex<Debts>,
     harmed: Mutex<Harmed>,
-    /// Each creation that waits for memory holds a reference.
-    waiting_creations: Arc<()>,
+    pub(crate) waiting_creations: Arc<WaitingLine>,
     /// The memory is overfull, or a sandbox was harmed.
     trouble: Notify,
 }
@@ -290,13 +290,8 @@ impl Room {
         }
     }
 
-    /// Counts a creation as waiting for memory, until the result is dropped.
-    pub(crate) fn begin_wait(&self) -> Arc<()> {
-        self.waiting_creations.clone()
-    }
-
     pub(crate) fn count_waiting_creations(&self) -> usize {
-        Arc::strong_count(&self.waiting_creations) - 1
+        self.waiting_creations.count()
     }
 
     /// Reports the memory, the CPUs and the starts. `sandboxes` counts only the new ones that are

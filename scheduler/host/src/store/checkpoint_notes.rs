@@ -6,6 +6,7 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tidepool_egress::{KnownNames, LedgerMark};
+use tidepool_proto::api::Incidents;
 use tidepool_proto::manifest::Manifest;
 use tidepool_runtime::SandboxSpec;
 
@@ -23,6 +24,12 @@ pub(crate) struct CheckpointNotes {
     /// Why the checkpoint has no image of the processes that lived.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) lacks_processes: Option<String>,
+    /// The turn has left the processes out on purpose.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) drops_memory: bool,
+    /// The incidents that had harmed the state, and that no result had told yet.
+    #[serde(skip_serializing_if = "Incidents::is_empty")]
+    pub(crate) harm: Incidents,
     /// Directories of a microVM whose files are only in its machine.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) beside_tree: Vec<String>,

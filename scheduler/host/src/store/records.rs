@@ -126,7 +126,11 @@ impl StoredTurn {
     /// Describes the turn for the API.
     pub(crate) fn info(&self) -> TurnInfo {
         let mut r = self.record.clone();
+        let incidents = r.evidence.list_incidents();
+        r.evidence.remove_notes();
         TurnInfo {
+            masked: incidents.is_masked(),
+            incidents,
             egress: r.evidence.take_egress(),
             checkpoint_follows: r.rerun().is_some(),
             diverged: r.evidence.divergence().map(String::from),

@@ -2,6 +2,7 @@
 //! Callers pass it to `Sandbox::end_turn`.
 
 use tidepool_proto::GcRound;
+use tidepool_proto::api::Incidents;
 use tidepool_proto::turn::ExitStatus;
 use tidepool_runtime::ExitStatus as JobStatus;
 use tidepool_scheduler_core::engine::Urgency;
@@ -27,6 +28,12 @@ pub(crate) struct FinishedCommand {
     pub(crate) started_ms: u64,
     /// None for a checkpoint without a command.
     pub(crate) output: Option<CommandOutput>,
+    /// The incidents that only this command has met.
+    pub(crate) incidents: Incidents,
+    /// A caller reads the incidents in its result, so that no later result has to repeat them.
+    pub(crate) tells_incidents: bool,
+    /// The digest of a written file or archive.
+    pub(crate) content: Option<String>,
     pub(crate) priority: Priority,
     /// The checkpoint leaves processes out: its agent can resume from files.
     pub(crate) is_files_only: bool,
@@ -54,6 +61,9 @@ impl FinishedCommand {
             command,
             started_ms: now_ms(),
             output: None,
+            incidents: Incidents::default(),
+            tells_incidents: false,
+            content: None,
             priority: Priority::new(Urgency::Waiting),
             is_files_only: false,
             drops_memory: false,

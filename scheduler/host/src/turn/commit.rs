@@ -40,7 +40,7 @@ impl NewTurn<'_> {
         let (sandbox, sent) = (self.sandbox, uploaded.sent);
         let change = self.compare_with_previous(host)?;
         let paths = self.list_changed_paths(host, &change).await;
-        let checkpoint = self.build_checkpoint(host, &change);
+        let checkpoint = self.build_checkpoint(host, command, &change);
         let _slot = match checkpoint {
             Some(_) => Some(
                 host.engine

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tidepool_proto::TurnNo;
-use tidepool_proto::api::TurnInfo;
+use tidepool_proto::api::{Incident, TurnInfo};
 use tidepool_proto::turn::{Evidence, ExecResult};
 
 use crate::backend::capturer::{Capture, CaptureRequest};
@@ -154,7 +154,9 @@ impl Sandbox {
             let line = Evidence::describe_cut_calls(&calls);
             capture.happened.insert(0, line);
         }
-        refuse_if_harmed(host, self, running)?;
+        if refuse_if_harmed(host, self, running)? {
+            self.note_incident_of(host, running, state.turn, Incident::of_memory_kill());
+        }
         let oom_kills = note_oom_kills(host, self, running);
         capture.happened.splice(..0, oom_kills);
 
@@ -181,6 +183,9 @@ impl Sandbox {
         running.capturer.remember(committed.ignored_chunks).await?;
         if let Some(proxy) = &running.proxy {
             proxy.journal.set_unseen_from(unseen_from);
+        }
+        if command.tells_incidents {
+            running.local.untold = Default::default();
         }
         (state.turn, state.unsaved) = (number, None);
         if committed.info.status.is_some() {

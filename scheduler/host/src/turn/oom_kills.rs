@@ -25,23 +25,22 @@ pub(crate) fn is_harmed_by_shortage(host: &HostContext, running: &RunningSandbox
         && count_oom_kills(host, local) > local.oom_kills
 }
 
-/// Fails the turn of a harmed instance. Another instance then runs its commands again.
+/// Fails the turn of a harmed instance. Another instance then runs its commands again. Returns true
+/// if the instance is harmed, and has to go on.
 pub(super) fn refuse_if_harmed(
     host: &HostContext,
     sandbox: &Sandbox,
     running: &mut RunningSandbox,
-) -> Result<()> {
-    // A host that is alone has no better place for the sandbox.
-    if host.lease.is_none() {
-        return Ok(());
-    }
+) -> Result<bool> {
     let shortages = host.room.count_shortages();
-    if is_harmed_by_shortage(host, running) && host.room.request_rescue(sandbox.id) {
+    let is_harmed = is_harmed_by_shortage(host, running);
+    // A host that is alone has no better place for the sandbox.
+    if is_harmed && host.lease.is_some() && host.room.request_rescue(sandbox.id) {
         let text = "the host ran out of memory, and restores the sandbox; repeat the request";
         return Err(HostError::unavailable(ErrorReason::Starting, text));
     }
     running.seen_shortages = shortages;
-    Ok(())
+    Ok(is_harmed)
 }
 
 /// Notes processes that the kernel killed since the last turn for lack of memory, while init

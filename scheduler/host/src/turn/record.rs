@@ -7,6 +7,7 @@ use tidepool_egress::LedgerMark;
 use tidepool_proto::api::PathChange;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::{Conversation, Evidence, ExecResult, TurnRecord, TurnStats, Verdict};
+use tidepool_proto::turn_notes::TurnNote;
 use tidepool_proto::{CheckpointId, Epoch, TurnNo};
 
 use crate::backend::capturer::{Capture, MAX_CHANGES};
@@ -141,6 +142,7 @@ impl NewTurn<'_> {
     pub(crate) fn build_checkpoint(
         &self,
         host: &HostContext,
+        command: &FinishedCommand,
         change: &StateChange,
     ) -> Option<NewCheckpoint> {
         if !change.needs_checkpoint {
@@ -159,7 +161,9 @@ impl NewTurn<'_> {
             image: record.image,
             upper: change.upper,
             processes: self.capture.processes.clone(),
-            spec: host.store.seal_spec(&local.spec, &self.build_notes(host)),
+            spec: host
+                .store
+                .seal_spec(&local.spec, &self.build_notes(host, command)),
             init_nonce: local.init_nonce,
             upper_bytes: change.upper_bytes,
         };
@@ -171,7 +175,7 @@ impl NewTurn<'_> {
         })
     }
 
-    fn build_notes(&self, host: &HostContext) -> CheckpointNotes {
+    fn build_notes(&self, host: &HostContext, command: &FinishedCommand) -> CheckpointNotes {
         let capture = self.capture;
         let backend = host.backends.choose(&self.running.local.spec).ok();
         let xsave_bytes = backend.and_then(|backend| backend.xsave_bytes());
@@ -179,6 +183,11 @@ impl NewTurn<'_> {
             xsave_bytes: capture.processes.as_ref().and(xsave_bytes),
             beside_tree: capture.beside_tree.clone(),
             lacks_processes: (capture.lacks_processes.as_ref()).map(|why| shorten(why, MAX_REASON)),
+            drops_memory: command.drops_memory,
+            harm: match command.tells_incidents {
+                true => Default::default(),
+                false => self.running.local.untold.list_harm(),
+            },
             open_jobs: self.running.jobs.list_unresumable(),
             names: (self.running.egress.iter())
                 .flat_map(|egress| egress.proxy.list_known_names())
@@ -210,6 +219,7 @@ impl NewTurn<'_> {
         if let Some(ledger) = self.running.ledger().filter(|_| result.is_some()) {
             evidence.add_egress(&ledger.notes.list_untold());
         }
+        self.add_notes(command, &mut evidence);
         Ok(TurnRecord {
             turn: self.number,
             key: command.key.clone(),
@@ -226,6 +236,22 @@ impl NewTurn<'_> {
                 answer: None,
             },
         })
+    }
+
+    fn add_notes(&self, command: &FinishedCommand, evidence: &mut Evidence) {
+        let untold = &self.running.local.untold.incidents;
+        let mut incidents = untold.clone();
+        incidents.extend(command.incidents.clone());
+        evidence.add_incidents(&incidents);
+        if command.output.is_some() && !command.tells_incidents && !untold.is_empty() {
+            evidence.add_note(&TurnNote::Untold);
+        }
+        if command.is_last {
+            evidence.add_note(&TurnNote::LastOfInstance);
+        }
+        if let Some(digest) = &command.content {
+            evidence.add_note(&TurnNote::Content(digest.clone()));
+        }
     }
 
     fn measure(&self, change: &StateChange, sent: Sent, manifest_bytes: u64) -> TurnStats {

@@ -26,6 +26,7 @@ pub(crate) use memory::{CALL_NOTE, TrackedMemory, try_write_tracking};
 pub use memory::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};
 pub(crate) use repairs::files::inotify_paths::list_watched_paths;
 pub(crate) use repairs::files::open_files::read_warning as read_identity_warning;
+pub(crate) use repairs::files::shared_volumes::{VolumeUser, check_shared_volumes};
 pub use repairs::processes::calls::use_wait_reader;
 pub(crate) use repairs::processes::calls::{take_cut_calls, thaw_sandbox};
 pub(crate) use repairs::processes::programs_at_risk::{note_risks, read_risks};

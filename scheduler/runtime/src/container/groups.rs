@@ -7,7 +7,7 @@ use crate::config::{Network, SandboxName, SandboxSpec};
 use crate::error::{Result, SandboxError, blocking};
 use crate::network::hub::Hub;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 impl Containers {
     /// Claims the name of a group and makes its network. Returns the names of its members.
@@ -37,6 +37,32 @@ impl Containers {
         };
         let claimed: Result<Vec<SandboxName>> = claim.await;
         self.clean_up_failure(name, claimed).await
+    }
+
+    /// Fails like a dump if no restore could bring the mounted volumes of these frozen members
+    /// back. Each member comes with the name of its service, and with the sources of its mounts.
+    pub async fn check_volumes(
+        &self,
+        members: Vec<(SandboxName, String, Vec<PathBuf>)>,
+    ) -> Result<()> {
+        let this = self.clone();
+        let check = move || {
+            let mut users = Vec::new();
+            for (name, service, sources) in members {
+                let record = this.resources.load_running(&name)?;
+                let pids = this.resources.cgroups.list_processes(&record.cgroup)?;
+                users.push(checkpoint::VolumeUser {
+                    service,
+                    pids,
+                    sources,
+                });
+            }
+            checkpoint::check_shared_volumes(&users).map_err(|e| SandboxError::Dump {
+                reason: e.to_string(),
+                log: String::new(),
+            })
+        };
+        blocking(check).await
     }
 
     /// Writes the TCP connections within and between all members into `dir`. They must be frozen,

@@ -88,6 +88,20 @@ impl InitClient {
         }
     }
 
+    /// Lets a user's pause count against the time limits of jobs, unlike other freezes.
+    pub async fn count_pause(&self, ms: u64) -> Result<()> {
+        self.ask(Request::CountPause { ms }).await.map(drop)
+    }
+
+    /// Returns the milliseconds that a job has spent in freezes of a second or more.
+    pub async fn read_freezes(&self, job: &str) -> Result<u64> {
+        let job = job.to_owned();
+        match self.ask(Request::ReadFreezes { job }).await? {
+            Event::Frozen { ms } => Ok(ms),
+            other => Err(unexpected_answer(&other)),
+        }
+    }
+
     /// Sends a job the input from `offset` on, and waits until init has it.
     ///
     /// Repeating the call is safe. It fails if other input has taken the place of `data`.

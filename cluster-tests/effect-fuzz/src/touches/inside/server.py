@@ -47,6 +47,7 @@ class Server:
     def __init__(self) -> None:
         self.count = 0
         self.spool = os.open("spool", os.O_RDONLY)
+        self.program = os.open("/bin/sh", os.O_RDONLY)
         self.open_inputs()
         self.open_memory()
         self.log, self.closed, self.lock = create("log"), create("closed"), create("lock")
@@ -112,6 +113,10 @@ class Server:
             "read": lambda: os.close(os.open("facts", os.O_RDONLY)),
             "list": lambda: libc.getdents64(self.spool, ctypes.create_string_buffer(99), 99),
             "fstat": lambda: os.fstat(self.spool),
+            "read-held": lambda: os.pread(self.program, 1, 0),
+            "list-processes": lambda: os.listdir("/proc"),
+            "read-init": lambda: os.close(os.open("/proc/1/cmdline", os.O_RDONLY)),
+            "probe-init": lambda: os.kill(1, 0),
         }
         counted: dict[str, Callable[[], object]] = {
             "close": close_file,

@@ -25,10 +25,10 @@ pub(super) use self::rules::name_access;
 use self::rules::{Right, Rule, find_rule};
 use super::actor::{Caller, Origin};
 use super::member::Member;
-use super::sleep::NO_WAKE;
 use super::unread_body::discard_rest_on_drop;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::membership::peers::NO_WAKE;
 use crate::teams::tokens::refuse_caller;
 
 pub(super) async fn check_access(

@@ -204,6 +204,15 @@ impl Capturer for GroupCapturer {
         all
     }
 
+    async fn may_have_new_files(&self) -> bool {
+        for member in &self.members[1..] {
+            if member.has_dirtied_files().await {
+                return true;
+            }
+        }
+        self.members[0].may_have_new_files().await
+    }
+
     async fn read_files(&mut self) -> Result<TreeIndex> {
         Err(refuse_merge())
     }

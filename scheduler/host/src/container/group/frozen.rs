@@ -15,12 +15,12 @@ use tidepool_inspector::summary::merge_file_effects;
 use tidepool_inspector::{FileEffects, ThawWatch};
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::{ChangeKind, PathChange};
-use tidepool_runtime::SandboxName;
+use tidepool_runtime::{SandboxError, SandboxName};
 use tidepool_scheduler_core::capture_policy::{
     PreviousCheckpoint, ProcessDemand, ProcessPlan, decide,
 };
 use tidepool_scheduler_core::groups::GroupSpec;
-use tidepool_scheduler_core::groups::volumes::{VOLUMES_DIR, list_bound};
+use tidepool_scheduler_core::groups::volumes::{VOLUMES_DIR, list_bound, locate_source};
 
 use super::images::{GroupImages, ImageSize, MemberImage, join_dumps};
 use crate::backend::capturer::{CaptureRequest, MAX_CHANGES};
@@ -332,12 +332,28 @@ impl GroupTurn<'_> {
         (volumes.iter()).any(|volume| !select_changes(changes, volume).is_empty())
     }
 
+    async fn check_volumes(&self) -> Result<(), SandboxError> {
+        let mut users = Vec::new();
+        for (position, member) in self.members.iter().enumerate() {
+            let mounts = list_bound(&self.plan.group, position).into_iter();
+            let sources = Vec::from_iter(mounts.map(locate_source));
+            if !sources.is_empty() {
+                let service = self.name_service(position).to_owned();
+                users.push((member.running.name.clone(), service, sources));
+            }
+        }
+        self.host.runtime.check_volumes(users).await
+    }
+
     /// Returns the reason of a failed dump if the turn goes on with its files.
     async fn dump_members(
         &self,
         dirs: DumpDirs,
         seen: &[Observation],
     ) -> Result<Result<GroupDump, String>> {
+        if let Err(e) = self.check_volumes().await {
+            return self.members[0].accept_dump_failure(e).map(Err);
+        }
         let (positions, mut runs) = (Vec::from_iter(dirs.0.keys().copied()), Vec::new());
         for (position, dir) in dirs.0 {
             let member = &self.members[position];

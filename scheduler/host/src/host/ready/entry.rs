@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tidepool_proto::SandboxId;
+use tidepool_proto::api::Incident;
 use tidepool_runtime::SandboxName;
 use tokio_util::sync::CancellationToken;
 
 use super::order::{Order, Source};
+use super::policy::MAX_UNASKED_WAIT;
 use crate::backend::{Launch, RestoredAhead};
 use crate::context::HostContext;
 use crate::disks::sandbox_dir::SandboxDir;
@@ -107,6 +109,14 @@ impl Entry {
         matches!(*self.phase.lock(), Phase::Ready(..))
     }
 
+    pub(super) fn has_waited_too_long(&self) -> bool {
+        matches!(*self.phase.lock(), Phase::Ready(_, since) if self.is_too_long(since.elapsed()))
+    }
+
+    fn is_too_long(&self, wait: Duration) -> bool {
+        self.order.kind.has_processes && !self.term().is_requested && wait > MAX_UNASKED_WAIT
+    }
+
     pub(super) fn explain_discard(&self) -> Option<String> {
         match &*self.phase.lock() {
             Phase::Discarded(why) => Some(why.clone()),
@@ -135,7 +145,7 @@ impl Entry {
     pub(super) fn claim(self: &Arc<Self>) -> Option<(Claim, Box<dyn RestoredAhead>)> {
         let mut phase = self.phase.lock();
         match std::mem::replace(&mut *phase, Phase::Claimed) {
-            Phase::Ready(instance, since) => {
+            Phase::Ready(instance, since) if !self.is_too_long(since.elapsed()) => {
                 (*self.memory.lock(), *self.mark.lock()) = (None, None);
                 let (entry, waited_ms) = (self.clone(), since.elapsed().as_millis() as u64);
                 Some((Claim { entry, waited_ms }, instance))
@@ -245,6 +255,18 @@ impl Claim {
     /// Returns the id that the instance's sandbox must have.
     pub(crate) fn id(&self) -> SandboxId {
         self.entry.id
+    }
+
+    /// Returns the wait of a requested instance, which counts against time limits as a pause does.
+    pub(crate) fn find_counted_wait(&self) -> Option<u64> {
+        let counts = self.entry.order.kind.has_processes && self.entry.term().is_requested;
+        counts.then_some(self.waited_ms)
+    }
+
+    /// Describes a wait that is longer than that of any instance which nobody has asked for.
+    pub(crate) fn describe_clock_jump(&self) -> Option<Incident> {
+        let is_long = |ms: &u64| Duration::from_millis(*ms) > MAX_UNASKED_WAIT;
+        (self.find_counted_wait().filter(is_long)).map(Incident::of_clock_jump)
     }
 
     /// Leaves the instance to its sandbox.

@@ -26,7 +26,9 @@ use tidepool_runtime::Shortcut;
 
 use self::entry::{Claim, Entry, Term};
 use self::order::{Kind, Order, Purpose, Source};
-use self::policy::{MAX_OF_SERIES, Memory, Recent, SERIES_TIME, check_counts};
+use self::policy::{
+    MAX_OF_SERIES, Memory, Recent, SERIES_TIME, SERIES_TIME_WITH_PROCESSES, check_counts,
+};
 use crate::backend::Staged;
 use crate::context::HostContext;
 use crate::disks::sandbox_dir::SandboxDir;
@@ -142,7 +144,11 @@ impl ReadyInstances {
     pub(crate) fn expect_more(self: &Arc<Self>, order: &Order, sandbox: &Sandbox) {
         let (now, mut entries) = (Instant::now(), self.entries.lock());
         let stock = Vec::from_iter(iter_open(&entries, order).map(|e| e.term().is_requested));
-        if self.recent.lock().add(order.kind.clone(), now)
+        let gap = match order.kind.has_processes {
+            true => SERIES_TIME_WITH_PROCESSES,
+            false => SERIES_TIME,
+        };
+        if self.recent.lock().add(order.kind.clone(), now, gap)
             && stock.len() < MAX_OF_SERIES
             && !stock.contains(&true)
         {
@@ -311,6 +317,8 @@ impl ReadyInstances {
                 entry.discard(why);
             } else if Instant::now() >= entry.term().until {
                 entry.discard("its time to live has ended");
+            } else if entry.has_waited_too_long() {
+                entry.discard("its clocks would be too far ahead");
             }
         }
     }

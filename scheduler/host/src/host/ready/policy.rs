@@ -5,6 +5,10 @@ use std::time::{Duration, Instant};
 
 /// Two equal requests within this time are a series, whose instances wait for as long.
 pub(super) const SERIES_TIME: Duration = Duration::from_secs(20);
+/// The same time for a checkpoint with processes. Slower requests would find no instance left.
+pub(super) const SERIES_TIME_WITH_PROCESSES: Duration = Duration::from_secs(5);
+/// The clocks of a waiting instance go on, so processes that nobody has asked for wait no longer.
+pub(super) const MAX_UNASKED_WAIT: Duration = Duration::from_secs(1);
 /// The most instances of one series of forks.
 pub(super) const MAX_OF_SERIES: usize = 4;
 const MAX_REMEMBERED: usize = 256;
@@ -25,15 +29,15 @@ impl<K: PartialEq> Recent<K> {
         Self(VecDeque::new())
     }
 
-    /// Notes a request, and returns whether it belongs to a series.
-    pub(super) fn add(&mut self, kind: K, now: Instant) -> bool {
+    /// Notes a request, and returns whether an equal request came at most `gap` before.
+    pub(super) fn add(&mut self, kind: K, now: Instant, gap: Duration) -> bool {
         let position = self.0.iter().position(|(known, _)| *known == kind);
         let earlier = position.and_then(|position| self.0.remove(position));
         if self.0.len() == MAX_REMEMBERED {
             self.0.pop_front();
         }
         self.0.push_back((kind, now));
-        earlier.is_some_and(|(_, at)| now - at <= SERIES_TIME)
+        earlier.is_some_and(|(_, at)| now - at <= gap)
     }
 }
 
@@ -77,11 +81,11 @@ mod tests {
     #[test]
     fn second_equal_request_in_time_begins_a_series() {
         let (mut recent, now) = (Recent::new(), Instant::now());
-        assert!(!recent.add(0, now) && !recent.add(1, now));
-        assert!(recent.add(0, now + SERIES_TIME));
-        assert!(recent.add(0, now + 2 * SERIES_TIME));
-        assert!(!recent.add(1, now + 2 * SERIES_TIME));
-        assert!((2..1000).all(|kind| !recent.add(kind, now)));
+        assert!(!recent.add(0, now, SERIES_TIME) && !recent.add(1, now, SERIES_TIME));
+        assert!(recent.add(0, now + SERIES_TIME, SERIES_TIME));
+        assert!(recent.add(0, now + 2 * SERIES_TIME, SERIES_TIME));
+        assert!(!recent.add(1, now + 2 * SERIES_TIME, SERIES_TIME));
+        assert!((2..1000).all(|kind| !recent.add(kind, now, SERIES_TIME)));
         assert_eq!(recent.0.len(), MAX_REMEMBERED);
     }
 

@@ -7,22 +7,30 @@ use std::time::Instant;
 use tidepool_basics::tasks;
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::files::FILE_TOOL;
-use tidepool_proto::api::{ExecRequest, ResultDurability, TurnInfo};
+use tidepool_proto::api::{
+    ExecEvent, ExecRequest, Incident, IncidentKind, Incidents, ResultDurability, SandboxState,
+    TurnInfo,
+};
 use tidepool_proto::turn::{ExitStatus, MAX_RERUN};
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::guard::TurnGuard;
+use crate::sandbox::members::INIT_TIME;
+use crate::sandbox::open_jobs::JobTroubles;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::store::output::CommandOutput;
 use crate::turn::command::FinishedCommand;
 use crate::turn::deferred::Rerun;
+use crate::turn::oom_kills::is_harmed_by_shortage;
 
 /// A longer command waits for its checkpoint: a restore would take that long again.
 const MAX_RERUN_MS: u64 = 30_000;
+/// Init reports no shorter freeze, so a shorter command need not ask.
+const LONG_FREEZE_MS: u64 = 1000;
 
 /// A command that has ended, and has no turn yet.
 pub(super) struct EndedCommand {
@@ -35,6 +43,8 @@ pub(super) struct EndedCommand {
     pub(super) started_ms: u64,
     /// The newest turn at its start. `None` if this request did not start a program.
     pub(super) began_after: Option<TurnNo>,
+    /// Closed when the client is gone.
+    pub(super) client: mpsc::WeakSender<ExecEvent>,
 }
 
 impl EndedCommand {
@@ -87,12 +97,19 @@ impl EndedCommand {
         let running = state.running.as_mut();
         let running = running.filter(|r| r.instance.is_same(&*self.copy.instance));
         let running = running.ok_or_else(|| sandbox.explain_end(&self.copy, self.started_ms))?;
-        running.jobs.remove(key);
+        let troubles = running.jobs.remove(key);
         let has_succeeded = output.status == ExitStatus::Code(0);
         let ledger = (running.ledger()).inspect(|ledger| ledger.end_command(key, has_succeeded));
-        let (code, rerun) = (output.status.shell_code(), self.plan_rerun(state, &output));
+        let incidents = self.list_incidents(&troubles, has_succeeded).await;
+        let freeze = incidents.find(IncidentKind::HostFreeze).cloned();
+        let code = output.status.shell_code();
+        let rerun = self
+            .plan_rerun(state, &output)
+            .filter(|_| incidents.is_empty());
         let command = FinishedCommand {
             started_ms: self.started_ms,
+            incidents,
+            tells_incidents: self.has_reader(),
             output: Some(output),
             ..FinishedCommand::of_command(key.clone(), self.description.clone())
         };
@@ -103,17 +120,45 @@ impl EndedCommand {
         if let (Ok(turn), Some(ledger)) = (&ended, ledger) {
             ledger.notes.mark_told(&turn.egress);
         }
+        if let Some(freeze) = freeze.filter(|_| ended.is_ok()) {
+            host.events.note(sandbox.describe_incident(&freeze));
+        }
         // After a failed commit, open the job again. Later checkpoints then keep its result for a
         // retry, if this host can dump init.
         if ended.is_err()
             && (host.backends.choose(&sandbox.record.spec)).is_ok_and(|b| b.can_save_processes())
             && let Some(running) = &mut state.running
         {
-            running.jobs.insert(key.clone(), None);
+            running.jobs.reopen(key.clone(), troubles);
         }
         ended.context(format!(
             "the command ended with status {code}, but its turn could not be committed"
         ))
+    }
+
+    /// Lists the incidents of this command alone. The caller has begun the turn.
+    async fn list_incidents(&self, troubles: &JobTroubles, has_succeeded: bool) -> Incidents {
+        let frozen_ms = troubles.frozen_ms.max(self.ask_for_freezes().await);
+        let mut incidents = troubles.incidents.clone();
+        incidents.extend(frozen_ms.map(|ms| Incident::of_freeze(ms, !has_succeeded)));
+        incidents
+    }
+
+    /// Init has seen all long freezes, also those for a slow checkpoint or a lapse of the lease.
+    async fn ask_for_freezes(&self) -> Option<u64> {
+        let is_short = now_ms().saturating_sub(self.started_ms) < LONG_FREEZE_MS;
+        if (is_short && self.began_after.is_some()) || self.sandbox.state() == SandboxState::Paused
+        {
+            return None;
+        }
+        let asked = tokio::time::timeout(INIT_TIME, self.copy.init.read_freezes(&self.request.key));
+        asked.await.ok()?.ok().filter(|ms| *ms > 0)
+    }
+
+    /// Returns whether a caller is going to read the incidents in the result.
+    fn has_reader(&self) -> bool {
+        let is_listening = self.client.upgrade().is_some_and(|tx| !tx.is_closed());
+        is_listening && !self.request.background && !is_file_tool(&self.request)
     }
 
     /// Encodes the command for a restore. Returns `None` if its result has to wait for the
@@ -131,7 +176,9 @@ impl EndedCommand {
             && ended_by_itself
             && is_repeatable(&self.request)
             && !output.truncated()
-            && state.untold_divergence.is_none();
+            && state.untold_divergence.is_none()
+            && running.local.untold.incidents.is_empty()
+            && !is_harmed_by_shortage(&self.host, running);
         let rerun = may_defer.then(|| Rerun {
             request: self.request.clone(),
             epoch: state.epoch,
@@ -153,6 +200,9 @@ impl EndedCommand {
 fn is_repeatable(request: &ExecRequest) -> bool {
     let has_input = request.stdin || request.tty.is_some();
     // The file tool prints times.
-    let is_file_tool = request.argv.iter().take(FILE_TOOL.len()).eq(FILE_TOOL);
-    !(has_input || is_file_tool || request.background || request.resume.is_some())
+    !(has_input || is_file_tool(request) || request.background || request.resume.is_some())
+}
+
+pub(super) fn is_file_tool(request: &ExecRequest) -> bool {
+    request.argv.iter().take(FILE_TOOL.len()).eq(FILE_TOOL)
 }

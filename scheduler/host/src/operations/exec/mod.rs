@@ -23,14 +23,14 @@ use std::time::Duration;
 use tidepool_basics::tasks;
 use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_proto::api::*;
-use tidepool_proto::turn::{ExitStatus, RequestDigest};
+use tidepool_proto::turn::{ExitStatus, RequestDigest, TurnRecord};
 use tidepool_proto::{ErrorReason, TurnNo};
 use tidepool_runtime::{
     ErrorKind as InitErrorKind, InitClient, Job, JobControl, JobEvent, SandboxError, SignalScope,
 };
 use tokio::sync::{MutexGuard, mpsc, watch};
 
-use self::ending::EndedCommand;
+use self::ending::{EndedCommand, is_file_tool};
 pub(crate) use self::request::check_request;
 use self::request::{job_request, spawn_job};
 use crate::clock::now_ms;
@@ -38,6 +38,7 @@ use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::operations::background::StartGate;
 use crate::operations::deaths::handle_death;
+use crate::operations::replays::{judge_replay, log_replay, note_replayed_change};
 use crate::operations::sleep::use_sandbox;
 use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::commands::{RunningCommand, describe_command};
@@ -169,8 +170,12 @@ impl Exec {
             description: self.describe(),
             started_ms,
             began_after: is_new.then_some(turn_before),
+            client: self.tx.downgrade(),
         };
         let turn = Box::new(ended.end_turn(output).await?);
+        if !turn.incidents.is_empty() {
+            host.events.flush().await;
+        }
         Ok(ExecEvent::Exit {
             status,
             turn,
@@ -312,9 +317,9 @@ impl Exec {
 
     /// Answers a journaled key as it was answered first.
     async fn replay(&self, journaled: StoredTurn) -> Result<ExecEvent> {
-        let info = journaled.info();
+        let mut info = journaled.info();
         let (key, turn) = (&info.key, info.turn);
-        let Some(result) = journaled.record.result else {
+        let Some(result) = &journaled.record.result else {
             return Err(HostError::conflict(format!(
                 "key {key} is that of turn {turn}, which ran no command"
             )));
@@ -322,6 +327,9 @@ impl Exec {
         if result.request.is_some_and(|first| first != self.digest) {
             let by = format!("turn {turn} ran {:?}", info.command);
             return Err(used_key(key, &by));
+        }
+        if let Some(incident) = self.describe_replay(&journaled.record).await? {
+            info.add_incident(incident);
         }
         // A truncated record has lost its offsets. It would seem to differ from the same output.
         if !(result.truncated && self.has_read_along.load(Relaxed)) {
@@ -342,6 +350,30 @@ impl Exec {
             truncated: result.truncated,
             output_changed: false,
         })
+    }
+
+    /// Returns the incident that a replayed result has to tell.
+    async fn describe_replay(&self, turn: &TurnRecord) -> Result<Option<Incident>> {
+        let (host, sandbox) = (&self.host, &self.sandbox);
+        if is_file_tool(&self.request) {
+            return note_replayed_change(host, sandbox, turn)
+                .await
+                .map(|()| None);
+        }
+        let incident = judge_replay(host, sandbox, turn).await?;
+        if incident.masked && self.request.refuse_undone {
+            let text = format!(
+                "key {} belongs to turn {}, which a rollback has undone; choose another key",
+                turn.key, turn.turn
+            );
+            return Err(HostError::conflict(text).because(ErrorReason::RolledBack));
+        }
+        // Repeating its request is the usual way to wait for a background command.
+        if self.request.background && !incident.masked {
+            return Ok(None);
+        }
+        log_replay(host, sandbox, turn, &incident).await;
+        Ok(Some(incident))
     }
 
     /// Tells the client of the start. `journaled` is the turn whose result is replayed.
@@ -538,6 +570,7 @@ impl Exec {
             command: self.describe(),
             started_ms: now_ms(),
             is_interactive: self.request.is_interactive(),
+            has_input: self.request.stdin || self.request.tty.is_some(),
             client: self.tx.downgrade(),
             has_new_job: false,
             control: None,

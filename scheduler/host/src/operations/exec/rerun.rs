@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tidepool_fs::NullSink;
 use tidepool_proto::ErrorReason;
-use tidepool_proto::api::ExecRequest;
+use tidepool_proto::api::{ExecRequest, Incident};
 use tidepool_proto::turn::{ExecResult, RequestDigest, TurnRecord};
 use tidepool_runtime::{InitClient, JobEvent, JobRequest, SandboxError};
 
@@ -55,6 +55,8 @@ pub(crate) async fn rerun_command(
     METRICS.reruns.inc();
     let (name, number) = (&sandbox.record.name, turn.turn);
     tracing::info!(sandbox = %name, turn = %number, ?difference, "ran a journaled command again");
+    let incident = Incident::of_second_run(&format!("turn {number}"), difference.as_deref());
+    sandbox.note_incident(host, state, incident);
     if let Some(difference) = difference {
         METRICS.diverged_reruns.inc();
         let command = &turn.command;

@@ -1,9 +1,10 @@
-//! Makes a patch between two checkpoints, for `git apply`. The API calls this. It reads only the
+//! Makes a patch between two checkpoints, for `git apply`. The API calls this. It reads the
 //! store, so any host answers, and a sleeping sandbox does not wake.
 
 mod git_format;
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tidepool_basics::tasks;
@@ -24,6 +25,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::changes::load_visible_root;
 use crate::operations::checkpoint::find_newest_checkpoint;
+use crate::operations::present::{Access, save_present};
 use crate::sandbox::Sandbox;
 use crate::store::transfer::source_error;
 
@@ -40,7 +42,12 @@ const PATCH_SEARCH_TIME: Duration = Duration::from_secs(30);
 const CHECKPOINT_TIME: Duration = Duration::from_secs(10);
 const CHECKPOINT_PAUSE: Duration = Duration::from_millis(50);
 
-pub(crate) async fn make_patch(host: &Host, which: &str, query: PatchQuery) -> Result<Patch> {
+pub(crate) async fn make_patch(
+    host: &Arc<Host>,
+    which: &str,
+    query: PatchQuery,
+    access: Access,
+) -> Result<Patch> {
     let exclude = IgnoreRules::new(query.exclude.as_deref().unwrap_or_default().lines());
     let exclude = exclude.map_err(HostError::invalid)?;
     let sandbox = host.sandboxes.look_up(which).await?;
@@ -49,6 +56,7 @@ pub(crate) async fn make_patch(host: &Host, which: &str, query: PatchQuery) -> R
     sandbox.wait_for_deferred_checkpoint().await;
     let store = &host.store;
     let (from, before) = store.resolve_checkpoint(sandbox.id, &query.from).await?;
+    let has_newer_changes = query.to.is_none() && save_present(host, &sandbox, access).await;
     let (to, after) = match &query.to {
         Some(to) => store.resolve_checkpoint(sandbox.id, to).await?,
         None => wait_for_newest_checkpoint(host, &sandbox).await?,
@@ -62,6 +70,7 @@ pub(crate) async fn make_patch(host: &Host, which: &str, query: PatchQuery) -> R
             files: 0,
             left_out: Vec::new(),
             is_complete: true,
+            has_newer_changes,
         },
         max_bytes: max_bytes as usize,
         takes_binary: query.binary.unwrap_or(true),

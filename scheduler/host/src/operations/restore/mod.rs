@@ -5,6 +5,7 @@
 //! and ends only when the new one runs. The restore takes a new epoch before it starts anything,
 //! so that the old one can no longer commit.
 
+pub(crate) mod incidents;
 mod replacement;
 mod revival;
 mod start;
@@ -17,6 +18,7 @@ use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
+use self::incidents::Occasion;
 use crate::backend::Staged;
 use crate::error::{HostError, Result};
 use crate::host::Host;
@@ -49,6 +51,8 @@ struct Target {
     is_newest: bool,
     /// A journaled command ran again, so `checkpoint` is one that this restore has taken.
     has_rerun: bool,
+    /// Set if a ready instance has waited long for this restore.
+    clock_jump: Option<Incident>,
     /// The start of the pause in which the sandbox stays.
     paused_ms: Option<u64>,
     /// The idempotency key of the request, or empty.
@@ -74,7 +78,9 @@ pub(crate) struct Restore<'a> {
     host: &'a Host,
     sandbox: &'a Arc<Sandbox>,
     report: Reporter,
-    is_unattended: bool,
+    occasion: Occasion,
+    /// Why the host restores the files alone, although the checkpoint has processes.
+    dump_failure: Option<String>,
 }
 
 impl<'a> Restore<'a> {
@@ -84,16 +90,33 @@ impl<'a> Restore<'a> {
             host,
             sandbox,
             report,
-            is_unattended: false,
+            occasion: Occasion::Request,
+            dump_failure: None,
         }
     }
 
     /// Prepares a restore that no user has asked for. A paused sandbox stays paused.
-    pub(crate) fn unattended(host: &'a Host, sandbox: &'a Arc<Sandbox>) -> Self {
+    pub(crate) fn unattended(
+        host: &'a Host,
+        sandbox: &'a Arc<Sandbox>,
+        occasion: Occasion,
+    ) -> Self {
         Self {
-            is_unattended: true,
+            occasion,
             ..Self::new(host, sandbox, Reporter::silent())
         }
+    }
+
+    /// Lets the result tell why the processes of the checkpoint stay behind.
+    pub(crate) fn without_processes(self, why: String) -> Self {
+        Self {
+            dump_failure: Some(why),
+            ..self
+        }
+    }
+
+    fn is_unattended(&self) -> bool {
+        self.occasion != Occasion::Request
     }
 
     /// Restores a dead sandbox, or with `force` a running one.
@@ -194,7 +217,7 @@ impl<'a> Restore<'a> {
             checkpoint: Some(done.checkpoint),
             ..host.sandboxes.describe(sandbox)
         };
-        let mut repeated = describe_repeated(sandbox, Instant::now())?;
+        let mut repeated = describe_repeated(sandbox, done.list_untold(), Instant::now())?;
         repeated.writes_not_undone = list_writes_after(self.sandbox, &Default::default());
         repeated.writes_not_undone.retain(|write| write.unseen);
         if request.verify {
@@ -223,6 +246,7 @@ impl<'a> Restore<'a> {
             has_all_files: false,
             is_newest: which.is_none(),
             has_rerun: false,
+            clock_jump: None,
             paused_ms: None,
             key: request.key.clone(),
             since,

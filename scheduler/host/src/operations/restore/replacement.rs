@@ -13,6 +13,7 @@ use crate::error::{Context, Result};
 use crate::host::predecessor::Predecessor;
 use crate::host::ready::entry::Claim;
 use crate::host::ready::order::{Order, Purpose, Source};
+use crate::operations::present::save_open_terminals;
 use crate::sandbox::TurnState;
 use crate::sandbox::limits::read_limits;
 
@@ -20,7 +21,10 @@ impl Restore<'_> {
     /// Fetches a checkpoint while the old sandbox runs on, then switches to it.
     pub(super) async fn replace_running(&self, request: &RestoreRequest) -> Result<RestoreInfo> {
         let (host, sandbox) = (self.host, self.sandbox);
-        let target = self.find_target(request).await?;
+        let mut target = self.find_target(request).await?;
+        if !target.is_newest {
+            save_open_terminals(host, sandbox).await;
+        }
         // Staging replaces it.
         let old_index = host.disks.computed.recent.find_own(sandbox.id);
         let restoring = format!("restoring {}", sandbox.record.name);
@@ -46,6 +50,7 @@ impl Restore<'_> {
             None => None,
         };
         let (claim, instance) = ready.unzip();
+        target.clock_jump = claim.as_ref().and_then(Claim::describe_clock_jump);
         let staged = match staged.or(instance) {
             Some(staged) => staged,
             None => self.stage(&target, None).await.context(&restoring)?,
@@ -121,6 +126,11 @@ impl Restore<'_> {
             (Err(e), None) => Err(e.context(format!("restoring {name}"))),
             (Ok(mut info), old) => {
                 info.ready_for_ms = claim.as_ref().map(|claim| claim.waited_ms);
+                if let Some(ms) = claim.as_ref().and_then(Claim::find_counted_wait)
+                    && let Some(running) = &state.running
+                {
+                    running.count_pause(ms).await;
+                }
                 // A disk that lacks contents may need the old disk before the next command.
                 let is_whole = info.contents_verified == Some(true);
                 match (claim, old.map(|old| old.give_way(state))) {

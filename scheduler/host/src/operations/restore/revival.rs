@@ -44,11 +44,12 @@ impl Restore<'_> {
     async fn revive_to(&self, state: &mut TurnState, mut target: Target) -> Result<RestoreInfo> {
         let (host, sandbox) = (self.host, self.sandbox);
         // A host that is alone wakes any sandbox, and puts others to sleep for it.
-        let is_admitted = self.is_unattended || (host.membership.is_none() && sandbox.is_asleep());
+        let is_admitted =
+            self.is_unattended() || (host.membership.is_none() && sandbox.is_asleep());
         let demand = host.describe_stored(sandbox, &target.plan.manifest);
         let admit = || host.room.admit(&demand, Some(sandbox.id));
         let _promise = (!is_admitted).then(admit).transpose()?;
-        if self.is_unattended {
+        if self.is_unattended() {
             QuotaShare::of(host, sandbox).insist().await;
         } else {
             QuotaShare::of(host, sandbox).reserve().await?;

@@ -3,8 +3,10 @@
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::*;
 use tidepool_proto::turn::{ExecResult, ExitStatus, Output, TurnRecord, Verdict};
+use tidepool_proto::turn_notes::TurnNote;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
+use super::incidents::describe_lost_processes;
 use super::{Restore, Target};
 use crate::backend::Staged;
 use crate::error::{Context, Result};
@@ -14,6 +16,7 @@ use crate::operations::egress::list_writes_after;
 use crate::operations::exec::rerun::rerun_command;
 use crate::operations::groups::start_order::finish_restore;
 use crate::operations::pause::pause_instance;
+use crate::operations::replays::RESTORED;
 use crate::sandbox::TurnState;
 use crate::sandbox::limits::read_limits;
 use crate::store::head::Head;
@@ -66,7 +69,10 @@ impl Restore<'_> {
             tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot pause again");
         }
         let processes = target.plan.manifest.processes.as_ref();
+        let incidents = state.list_untold();
         Ok(RestoreInfo {
+            masked: incidents.is_masked(),
+            incidents,
             sandbox: sandbox.info(),
             checkpoint: target.checkpoint,
             turn: target.stored.turn,
@@ -93,6 +99,7 @@ impl Restore<'_> {
         Head { stored, newest }: Head,
     ) -> Result<u64> {
         let (host, sandbox) = (self.host, self.sandbox);
+        sandbox.check_versions(&stored, target.since);
         let record = sandbox.open_record(&host.store, &stored)?;
         let head = (newest.as_ref()).map(|(turn, manifest)| (turn.checkpoint, manifest, turn.turn));
         let newest_turn = newest.as_ref().map(|(turn, _)| turn);
@@ -110,7 +117,7 @@ impl Restore<'_> {
         let fetched = target.verified_bytes + staged.fetched_bytes();
         target.has_all_files = staged.has_all_files()?;
         target.fetch_time = target.since.elapsed();
-        if let Some((_, newest, _)) = head.filter(|_| self.is_unattended) {
+        if let Some((_, newest, _)) = head.filter(|_| self.is_unattended()) {
             target.paused_ms = record.find_pause(&host.store, newest)?;
         }
         let journaled = newest_turn.filter(|_| record.durability == ResultDurability::Journaled);
@@ -126,7 +133,10 @@ impl Restore<'_> {
         state.running = Some(running.await?);
         state.turn = head.as_ref().map_or(TurnNo(0), |(_, _, turn)| *turn);
         state.previous = Some((target.checkpoint, target.stored.clone()));
-        let goes_back = head.is_none_or(|(id, _, _)| id != target.checkpoint);
+        self.note_incidents(state, target, newest_turn, record.asleep_since_ms.is_some());
+        // A rollback also undoes the turns that have changed nothing: their keys have to know.
+        let undoes_turns = !target.is_newest && state.turn > target.stored.turn;
+        let goes_back = undoes_turns || head.is_none_or(|(id, _, _)| id != target.checkpoint);
         let drops_command = self
             .settle_unsaved_turn(state, target, journaled.cloned())
             .await?;
@@ -136,7 +146,7 @@ impl Restore<'_> {
         if target.plan.notes.lacks_processes.is_some() {
             self.journal_lost_jobs(state, target).await?;
         }
-        if !self.is_unattended && record.pause.is_some() {
+        if !self.is_unattended() && record.pause.is_some() {
             sandbox.write_pause(&host.store, state.epoch, None).await?;
         } else if record.asleep_since_ms.is_some() {
             sandbox.write_sleep(&host.store, state.epoch, None).await?;
@@ -198,8 +208,12 @@ impl Restore<'_> {
             "" => format!("restore-{}", turn.0),
             key => key.to_owned(),
         };
-        let command = format!("(restored {})", checkpoint.short());
+        let command = format!("{RESTORED}{})", checkpoint.short());
         let mut record = build_host_record(turn, &key, command, Verdict::Clean, checkpoint);
+        record.evidence.add_incidents(&state.list_untold());
+        if !target.is_newest {
+            record.evidence.add_note(&TurnNote::Rollback);
+        }
         // Journaled answers are replayed only if the newest turn names this checkpoint too.
         // Otherwise `unseen_from` is `None`, and the agent gets new answers.
         let newest = match known.filter(|known| known.turn == state.turn) {
@@ -222,6 +236,13 @@ impl Restore<'_> {
             let (turn, command) = (TurnNo(state.turn.0 + 1), "(lost command)".into());
             let mut record =
                 build_host_record(turn, key, command, Verdict::Clean, target.checkpoint);
+            let mut incidents = state.list_untold();
+            if !incidents.is_empty() {
+                record.evidence.add_note(&TurnNote::Untold);
+            }
+            // Also after a user's restore of the files alone: the command did not cause its end.
+            incidents.extend(describe_lost_processes(&target.plan.notes));
+            record.evidence.add_incidents(&incidents);
             record.result = Some(ExecResult {
                 status: ExitStatus::Signal(libc::SIGKILL as u8),
                 stdout: Output::Inline(Vec::new()),

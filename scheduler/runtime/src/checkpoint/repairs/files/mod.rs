@@ -13,5 +13,6 @@ pub(crate) mod proc_files;
 pub(crate) mod record_locks;
 pub(crate) mod removed_dirs;
 pub(crate) mod removed_files;
+pub(crate) mod shared_volumes;
 pub(crate) mod terminals;
 pub(crate) mod volume_files;

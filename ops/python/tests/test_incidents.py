@@ -1,0 +1,59 @@
+"""Incidents and the mask, as a trainer reads them."""
+
+import pickle
+
+import pytest
+from cluster import HOSTS, IMAGE
+
+from tidepool import Client, ConflictError
+
+TRACE = """python3 -c 'import ctypes, os, time
+child = os.fork()
+if child: ctypes.CDLL(None).ptrace(16, child, 0, 0); open("/attached", "w").close()
+time.sleep(999)' >/dev/null 2>&1 & until [ -e /attached ]; do sleep .05; done"""
+
+
+def list_masked(holder):
+    return [incident.kind for incident in holder.incidents if incident.masked]
+
+
+def test_handle_keeps_the_mask_until_a_rollback(sandbox):
+    start = sandbox.checkpoint()
+    sandbox.exec("touch /answer", key="solve")
+    assert not sandbox.masked
+    sandbox.rollback(start)
+    with pytest.raises(ConflictError) as raised:
+        sandbox.exec("touch /answer", key="solve", refuse_undone=True)
+    assert raised.value.reason == "rolled_back"
+
+    replay = sandbox.exec("touch /answer", key="solve")
+    assert (replay.masked, list_masked(replay)) == (True, ["replay"])
+    assert not sandbox.exec("true").masked
+    assert list_masked(pickle.loads(pickle.dumps(sandbox))) == ["replay"]
+    sandbox.rollback(start)
+    assert not sandbox.masked
+
+
+def test_fork_without_processes_is_masked_and_found_by_its_label(client):
+    with client.create(IMAGE, labels={"episode": "traced"}) as parent:
+        step = parent.exec(TRACE)
+        with parent.fork(checkpoint=step.checkpoint) as fork:
+            assert fork.masked and fork.last_restore.masked and not parent.masked
+            assert list_masked(fork.exec("true")) == ["processes_lost"]
+    page = client.list_events(kind="incident.processes_lost", label="episode=traced")
+    assert [(event.sandbox, event.details["masked"]) for event in page.events] == [
+        (fork.name, "true")
+    ]
+
+
+def test_client_learns_the_other_hosts_and_uses_them_last():
+    with Client(HOSTS[0]) as client:
+        client.list_sandboxes()
+        api = client._inner._api
+        assert [host.address for host in api.endpoints][0] == HOSTS[0]
+        api.skip_endpoint(api.endpoints[0], is_down=False)
+        assert api.endpoints[0].address == HOSTS[0]
+        api.skip_endpoint(api.endpoints[0])
+        assert api.endpoints[0].address in HOSTS[1:]
+        client.list_sandboxes()
+        assert len(pickle.loads(pickle.dumps(client))._inner._api.endpoints) == len(api.endpoints)

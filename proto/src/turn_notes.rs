@@ -1,0 +1,94 @@
+//! Typed facts in a turn's record. They are stored as lines of the evidence, which every release
+//! can read: see `docs/formats.md`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::{Incident, IncidentKind, Incidents};
+use crate::turn::{Evidence, TurnRecord};
+
+/// Begins each line of `reasons` that holds a note as JSON.
+const NOTE: &str = "(note) ";
+
+/// A fact about a turn that its record has no field for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TurnNote {
+    Incident(Incident),
+    /// The turn has a result that no caller reads, so the next result repeats its incidents.
+    Untold,
+    /// The digest of a written file or archive.
+    Content(String),
+    /// The instance was frozen for this turn, and was about to end.
+    LastOfInstance,
+    /// The turn returns to the state at the end of an earlier turn.
+    Rollback,
+}
+
+impl Evidence {
+    pub fn add_note(&mut self, note: &TurnNote) {
+        let json = serde_json::to_string(note).expect("a note has only text keys");
+        self.reasons.push(format!("{NOTE}{json}"));
+    }
+
+    pub fn add_incidents(&mut self, incidents: &Incidents) {
+        for incident in incidents.iter() {
+            self.add_note(&TurnNote::Incident(incident.clone()));
+        }
+    }
+
+    /// Lists the notes that this release knows.
+    pub fn iter_notes(&self) -> impl Iterator<Item = TurnNote> {
+        let lines = self.reasons.iter();
+        lines.filter_map(|line| serde_json::from_str(line.strip_prefix(NOTE)?).ok())
+    }
+
+    pub fn has_note(&self, note: &TurnNote) -> bool {
+        self.iter_notes().any(|own| own == *note)
+    }
+
+    pub fn list_incidents(&self) -> Incidents {
+        Incidents::from_iter(self.iter_notes().filter_map(|note| match note {
+            TurnNote::Incident(incident) => Some(incident),
+            _ => None,
+        }))
+    }
+
+    /// Leaves only the lines that are meant for people.
+    pub fn remove_notes(&mut self) {
+        self.reasons.retain(|line| !line.starts_with(NOTE));
+    }
+}
+
+impl TurnRecord {
+    /// Lists the incidents that the next result has to tell. A freeze concerns only its command.
+    pub fn list_untold(&self) -> Incidents {
+        if self.result.is_some() && !self.evidence.has_note(&TurnNote::Untold) {
+            return Incidents::default();
+        }
+        let incidents = self.evidence.list_incidents().into_iter();
+        Incidents::from_iter(incidents.filter(|own| own.kind != IncidentKind::HostFreeze))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notes_come_back_and_leave_the_other_reasons_alone() {
+        let mut evidence = Evidence {
+            reasons: vec![
+                "first checkpoint".into(),
+                format!("{NOTE}\"of_a_later_release\""),
+            ],
+            ..Evidence::default()
+        };
+        let incidents = Incidents::from_iter([Incident::of_memory_kill()]);
+        evidence.add_incidents(&incidents);
+        evidence.add_note(&TurnNote::Rollback);
+        assert_eq!(evidence.list_incidents(), incidents);
+        assert!(evidence.has_note(&TurnNote::Rollback) && !evidence.has_note(&TurnNote::Untold));
+        evidence.remove_notes();
+        assert_eq!(evidence.reasons, ["first checkpoint"]);
+    }
+}

@@ -1,0 +1,62 @@
+//! The incidents of sandboxes, as a key of their metadata. E2B's results have no place for them.
+
+use std::collections::HashMap;
+
+use serde_json::{Value, json};
+use tidepool_host_client::calls;
+use tidepool_proto::SandboxId;
+use tidepool_proto::api::events::{EventRange, LoggedEvent};
+use tidepool_proto::api::{Incident, Incidents};
+
+use crate::error::Result;
+use crate::gateway::Gateway;
+
+const METADATA_KEY: &str = "tidepool.incidents";
+const EVENT_GROUP: &str = "incident";
+const PAGE: u32 = 1000;
+
+/// Reads the incidents of one sandbox, or of all sandboxes, from the event log.
+pub(super) async fn read_incidents(
+    gateway: &Gateway,
+    sandbox: Option<&str>,
+) -> Result<HashMap<SandboxId, Incidents>> {
+    let mut range = EventRange {
+        after: Some(0),
+        limit: Some(PAGE),
+        sandbox: sandbox.map(String::from),
+        kind: Some(EVENT_GROUP.into()),
+        ..EventRange::default()
+    };
+    let mut all: HashMap<SandboxId, Incidents> = HashMap::new();
+    loop {
+        let page = gateway.host.ask(calls::list_events(&range)).await?;
+        for event in &page.events {
+            if let Some((id, incident)) = event.sandbox_id.zip(parse_incident(event)) {
+                all.entry(id).or_default().add(incident);
+            }
+        }
+        // A team sees only a part of each page, so only an empty page is the last one.
+        if page.events.is_empty() && range.after >= Some(page.next_after) {
+            return Ok(all);
+        }
+        range.after = Some(page.next_after);
+    }
+}
+
+fn parse_incident(event: &LoggedEvent) -> Option<Incident> {
+    let (_, kind) = event.kind.split_once('.')?;
+    Some(Incident {
+        kind: serde_json::from_value(kind.into()).ok()?,
+        masked: event.details.get("masked")? == "true",
+        message: event.message.clone(),
+        duration_ms: (event.details.get("duration_ms")).and_then(|ms| ms.parse().ok()),
+    })
+}
+
+/// Adds the incidents to the description of a sandbox, if it has any.
+pub(super) fn add_incidents(mut document: Value, incidents: Option<&Incidents>) -> Value {
+    if let Some(incidents) = incidents {
+        document["metadata"][METADATA_KEY] = json!(incidents).to_string().into();
+    }
+    document
+}

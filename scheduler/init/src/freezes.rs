@@ -1,0 +1,114 @@
+//! Measures the time for which the sandbox was frozen, so that no time limit counts it. `server`
+//! reads the meter after each wait. See `docs/design/105-incidents.md`.
+//!
+//! The kernel stops the time-out of `ppoll` during a freeze, and the clock goes on. So a freeze is
+//! the time that init has neither slept nor waited for a CPU.
+
+use crate::sys::{self, Switches};
+use std::time::{Duration, Instant};
+
+/// A shorter stall is no freeze.
+const SHORTEST: Duration = Duration::from_millis(5);
+/// A freeze of this length is more than a checkpoint needs, and its command's result tells of it.
+const LONG: Duration = Duration::from_secs(1);
+
+/// The state at the end of init's last wait.
+pub(crate) struct FreezeMeter {
+    at: Instant,
+    switches: Switches,
+}
+
+impl FreezeMeter {
+    pub(crate) fn start() -> Self {
+        Self {
+            at: Instant::now(),
+            switches: sys::count_switches(),
+        }
+    }
+
+    /// Returns the frozen time since the last reading. Init has slept for `slept` since then.
+    pub(crate) fn read(&mut self, slept: Duration) -> Duration {
+        let before = std::mem::replace(self, Self::start());
+        let stall = (self.at - before.at).saturating_sub(slept);
+        if is_freeze(stall, self.switches.since(before.switches)) {
+            stall
+        } else {
+            Duration::ZERO
+        }
+    }
+}
+
+/// Init gives up its CPU once for its wait, and once more for a freeze. A lack of CPU time
+/// takes the CPU away instead, and that time counts for a command too.
+fn is_freeze(stall: Duration, switches: Switches) -> bool {
+    if stall >= LONG {
+        switches.voluntary >= 2 || switches.forced == 0
+    } else {
+        stall >= SHORTEST && switches.voluntary >= 2 && switches.major_faults == 0
+    }
+}
+
+/// The freezes during one job.
+#[derive(Default)]
+pub(crate) struct FrozenTime {
+    all: Duration,
+    long: Duration,
+}
+
+impl FrozenTime {
+    pub(crate) fn add(&mut self, freeze: Duration) {
+        self.all += freeze;
+        if freeze >= LONG {
+            self.long += freeze;
+        }
+    }
+
+    /// Takes a user's pause out again. Returns the part of it that was added before.
+    pub(crate) fn remove(&mut self, pause: Duration) -> Duration {
+        let added = pause.min(self.all);
+        self.all -= added;
+        // The host measures the pause a little differently.
+        let rest = self.long.saturating_sub(pause);
+        self.long = if rest >= LONG { rest } else { Duration::ZERO };
+        added
+    }
+
+    /// Returns the sum of the long freezes.
+    pub(crate) fn long(&self) -> Duration {
+        self.long
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stall_for_lack_of_cpu_or_for_a_page_is_no_freeze() {
+        let judge = |ms, voluntary, forced, major_faults| {
+            let switches = Switches {
+                voluntary,
+                forced,
+                major_faults,
+            };
+            is_freeze(Duration::from_millis(ms), switches)
+        };
+        assert!(judge(50, 2, 0, 0) && judge(5000, 2, 3, 1) && judge(5000, 0, 0, 0));
+        assert!(!judge(1, 2, 0, 0) && !judge(50, 1, 0, 0) && !judge(50, 2, 0, 1));
+        assert!(!judge(5000, 1, 4, 0));
+    }
+
+    #[test]
+    fn pause_takes_back_no_more_than_was_added() {
+        let mut frozen = FrozenTime::default();
+        frozen.add(Duration::from_millis(100));
+        frozen.add(Duration::from_millis(3000));
+        assert_eq!(frozen.long(), Duration::from_millis(3000));
+        let pause = Duration::from_millis(2990);
+        assert_eq!(
+            (frozen.remove(pause), frozen.long()),
+            (pause, Duration::ZERO)
+        );
+        assert_eq!(frozen.remove(pause), Duration::from_millis(110));
+    }
+}

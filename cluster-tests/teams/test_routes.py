@@ -62,6 +62,8 @@ def test_every_route_of_the_document(operator, found, join):
     owner.client.create_volume("private").write("/root/note", "private")
     revoked, reader, other = join_others(operator, found, join, owner.team)
     document, stranger = owner.http.get("/v1/openapi.json").json(), open_http(ADDRESSES[0], {})
+    # A host ends the connection of a caller without credentials after a while.
+    stranger.headers["Connection"] = revoked.http.headers["Connection"] = "close"
     views = ["turn list private", "image list", "secret list", "volume list", "events"]
     before, wrong, tried = [owner.cli(view) for view in views], [], 0
 

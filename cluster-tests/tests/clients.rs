@@ -278,11 +278,14 @@ fn interrupted_transfers_leave_no_process_and_no_turn() {
     host.kill_and_restore("a");
     wait_for_processes(1);
 
-    // The interrupted upload left key `k` unused. "whole" uses it, so "again" writes nothing.
-    for body in ["whole", "again"] {
+    // The interrupted upload left key `k` unused. "whole" uses it, so "again" is refused.
+    for (body, status) in [("whole", 200), ("whole", 200), ("again", 409)] {
         let mut answer = String::new();
         put(body.len(), body).read_to_string(&mut answer).unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        assert!(
+            answer.starts_with(&format!("HTTP/1.1 {status}")),
+            "{answer}"
+        );
     }
     assert_eq!(host.cli(["cp", "a:/f", "-"]).stdout, "whole");
 }

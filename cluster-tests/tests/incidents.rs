@@ -1,5 +1,7 @@
 //! Incidents in results, the mask, keys after a rollback, and time limits during freezes.
 
+use std::process::Stdio;
+
 use serde_json::{Value, json};
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::counter::{ASK, start_counter};
@@ -13,6 +15,7 @@ use tidepool_proto::api::files::{ChangeFiles, FileChange, FileQuery};
 use tidepool_proto::api::{ExecRequest, IncidentKind};
 use tidepool_proto::turn::ExitStatus;
 
+use crate::failover::send_signal;
 use crate::groups::create_group;
 
 /// Leaves a debugger attached, so that no checkpoint can hold the processes.
@@ -169,7 +172,7 @@ fn diffs_and_dry_runs_see_the_present_and_wake_nothing() {
     run(&host, "fork a f --team lab").json();
     run(&host, "fork a g --team lab").json();
     run(&host, "sandbox sleep a --team lab").json();
-    let count_turns = || run(&host, "sandbox show lab/f").json()["turn"].clone();
+    let count_turns = || run(&host, "sandbox show lab~f").json()["turn"].clone();
     let diff = |token: &str| {
         let diff = host.cli_with_token(token, &["checkpoint", "diff", "f", "@1"]);
         (
@@ -178,24 +181,24 @@ fn diffs_and_dry_runs_see_the_present_and_wake_nothing() {
         )
     };
     assert_eq!(diff(&reader), (false, false));
-    start_edit(&host, "lab/f");
+    start_edit(&host, "lab~f");
     let before = count_turns();
     assert_eq!(diff(&reader), (false, true));
     assert_eq!(count_turns(), before);
 
     let dry = run(&host, "checkpoint merge f --into a --dry-run --team lab").json();
     assert!(dry["paths"].to_string().contains("root/file"), "{dry}");
-    assert!(run(&host, "sandbox show lab/a").json()["asleep_since_ms"].is_u64());
+    assert!(run(&host, "sandbox show lab~a").json()["asleep_since_ms"].is_u64());
     let saved = count_turns();
     assert_eq!([diff(&reader), diff(&token("writer"))], [(true, false); 2]);
     assert_eq!(count_turns(), saved, "unchanged files need no further turn");
 
-    start_edit(&host, "lab/g");
+    start_edit(&host, "lab~g");
     let back = run(&host, "rollback g --to @1 --team lab").json();
     let before_rollback = back["sandbox"]["turn"].as_u64().unwrap() - 1;
     let kept = run(
         &host,
-        &format!("checkpoint diff lab/g @1 @{before_rollback}"),
+        &format!("checkpoint diff lab~g @1 @{before_rollback}"),
     );
     assert!(kept.stdout.contains("root/file"), "{kept:?}");
 }
@@ -325,9 +328,31 @@ fn freeze_by_the_host_is_told_and_only_a_pause_counts_against_the_time_limit() {
 }
 
 #[test]
+fn time_out_behind_a_daemon_that_reads_no_output_is_masked() {
+    let host = TestHost::new();
+    let id = id_of(&host.create("a"));
+    let script = "touch /began; until [ -e /go ]; do sleep 0.05; done; exec yes";
+    let mut command = host.command(["exec", "a", "--timeout=8s", "--", "sh", "-c", script]);
+    let client = command.stdout(Stdio::piped()).spawn().unwrap();
+    wait_until("it runs", || host.upper_dir(&id).join("began").exists());
+    send_signal("-STOP", host.daemon_pid());
+    host.touch_inside(&id, "go");
+    wait_until("init has ended the command", || {
+        host.processes(&id).len() == 1
+    });
+    send_signal("-CONT", host.daemon_pid());
+    let ended: Value = serde_json::from_str(&CommandOutput::wait_for(client).stdout).unwrap();
+    assert_eq!(ended["status"], "timed_out");
+    assert_eq!(list_incidents(&ended["turn"]), ["host_freeze!"]);
+}
+
+#[test]
 fn turn_of_a_group_says_when_its_volumes_rule_out_a_restore_of_processes() {
     let host = SharedHost::borrow();
-    let mount = |subpath: &str, read_only| json!([{"volume": "v", "target": "/v", "subpath": subpath, "read_only": read_only}]);
+    let mount = |path: &str, read_only| {
+        let mount = json!({"volume": "v", "target": "/v", "subpath": path, "read_only": read_only});
+        json!([mount])
+    };
     let prepare = "cd /usr/local/games; cp /usr/bin/sleep program; touch log; sleep 999";
     let hold_log = "sh -c 'exec 3>>/v/log; exec sleep 999' >/dev/null 2>&1 &";
     let cases = [

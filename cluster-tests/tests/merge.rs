@@ -4,6 +4,8 @@ use serde_json::{Value, json};
 use tidepool_cluster_tests::output::{EXIT_CONFLICT, EXIT_INVALID, stdout_of};
 use tidepool_cluster_tests::{SharedHost, TestHost};
 
+use crate::incidents::list_incidents;
+
 /// Runs a script that has to succeed, and returns what it prints.
 fn run(host: &TestHost, sandbox: &str, script: &str) -> String {
     let turn = host.exec(sandbox, &format!("set -e; cd /srv; {script}"));
@@ -84,7 +86,12 @@ fn changes_of_a_fork_are_merged_into_the_running_sandbox() {
     assert_eq!((code, &merged["turn"]["key"]), (0, &json!("k")), "{merged}");
     run(&host, "web", MERGED);
     assert_eq!(run(&host, "web", "pgrep -x sleep"), process);
-    let (_, repeated) = merge(&host, &["--ours", "--key", "k"]);
+    let (_, mut repeated) = merge(&host, &["--ours", "--key", "k"]);
+    assert_eq!(list_incidents(&repeated["turn"]), ["replay"]);
+    repeated["turn"]
+        .as_object_mut()
+        .unwrap()
+        .remove("incidents");
     assert_eq!(repeated["turn"], merged["turn"]);
     let (code, again) = merge(&host, &["--ours"]);
     assert_eq!(

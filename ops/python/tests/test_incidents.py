@@ -34,6 +34,28 @@ def test_handle_keeps_the_mask_until_a_rollback(sandbox):
     assert not sandbox.masked
 
 
+def test_repeated_rollback_keeps_the_mask_of_a_command_that_ran_again(sandbox):
+    start = sandbox.checkpoint()
+    command = sandbox.start("until [ -e /go ]; do sleep 0.05; done")
+    sandbox.rollback(start, key="reset")
+    sandbox.files.write("/go", "")
+    assert list_masked(command.wait()) == ["second_run"]
+    sandbox.rollback(start, key="reset")
+    assert [incident.kind for incident in sandbox.last_restore.incidents] == ["replay"]
+    assert sandbox.masked
+
+
+def test_users_stop_is_no_freeze(sandbox):
+    command = sandbox.start("cat; exit 1", stdin=True)
+    sandbox.stop()
+    sandbox.restore()
+    command.send("", close=True)
+    failed = command.wait()
+    assert failed.code == 1
+    # A busy host may still need a second for one of the checkpoints.
+    assert all(incident.duration_ms >= 1000 for incident in failed.incidents)
+
+
 def test_fork_without_processes_is_masked_and_found_by_its_label(client):
     with client.create(IMAGE, labels={"episode": "traced"}) as parent:
         step = parent.exec(TRACE)

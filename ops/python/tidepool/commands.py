@@ -83,9 +83,11 @@ class AsyncCommand:
         self._stdin_bytes = stdin_bytes
         self._stdin_lock = asyncio.Lock()
         self._seen = seen or SeenIncidents(sandbox_id)
+        self._is_saved = False
 
     def __reduce__(self) -> tuple[object, ...]:
-        return AsyncCommand, (self._api, self._sandbox_id, self._request, self._stdin_bytes)
+        arguments = (self._api, self._sandbox_id, self._request, self._stdin_bytes)
+        return AsyncCommand, arguments, {"_is_saved": self._is_saved}
 
     async def stream(self) -> AsyncGenerator[ExecEvent, None]:
         """Yields `Started`, the output, and `Exit`. A late reader may miss early output."""
@@ -93,11 +95,13 @@ class AsyncCommand:
         is_strict = self._request.get("service") or self._request.get("refuse_undone")
         prefix = "strict/" if is_strict else ""
         path = f"{prefix}sandboxes/{self._sandbox_id}/exec"
-        retry, progress, event = Retry(self._api, self._sandbox_id), ExecProgress(), None
+        progress = ExecProgress(is_saved=self._is_saved and not self._request.get("resume"))
+        retry, event = Retry(self._api, self._sandbox_id), None
         while not isinstance(event, Exit):
             async with retry, self._api.open("POST", path, json=self._request) as response:
                 async for line in read_lines(response):
                     for event in progress.take_new(line):
+                        self._is_saved = self._request.get("background", False)
                         if isinstance(event, Exit):
                             self._seen.add(event.incidents)
                         yield event

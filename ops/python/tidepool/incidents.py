@@ -43,12 +43,25 @@ def describe_second_run(*, has_changed: bool) -> Incident:
     return Incident("second_run", has_changed, f"the command ran again after a restore{outcome}")
 
 
+UNDONE_RUN = Incident(
+    "second_run", True, "the first run of the command was undone, and it ran again"
+)
+
+
 class SeenIncidents:
     """The incidents in all results that one handle of a sandbox has got."""
 
     def __init__(self, sandbox: str) -> None:
         self._sandbox = sandbox
         self.all: tuple[Incident, ...] = ()
+        self._rollback_keys: set[str] = set()
+
+    def begin_anew(self, rollback_key: str | None) -> None:
+        """Forgets the incidents after a rollback. With a used key, that has done nothing."""
+        if rollback_key not in self._rollback_keys:
+            self.all = ()
+        if rollback_key:
+            self._rollback_keys.add(rollback_key)
 
     def add(self, incidents: Iterable[Incident]) -> None:
         for incident in incidents:

@@ -7,7 +7,7 @@ from base64 import b64decode
 from collections.abc import AsyncIterable
 
 from .errors import parse_error
-from .incidents import describe_second_run, merge_incidents, parse_incidents
+from .incidents import UNDONE_RUN, describe_second_run, merge_incidents, parse_incidents
 from .records import (
     ExecEvent,
     ExecResult,
@@ -28,7 +28,10 @@ class ExecProgress:
     Repeated output is dropped only if it equals the bytes that the reader has.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_saved: bool = False) -> None:
+        # A checkpoint holds the command, so only a rollback can make it start again.
+        self._is_saved = is_saved
+        self._was_undone = False
         self._pid: int | None = None
         self._streams: dict[Stream, StreamProgress] = {}
         # Voided output that the new run has not repeated yet. It only decides `_has_changed`.
@@ -61,6 +64,9 @@ class ExecProgress:
         if line.get("resumed") and self._streams:
             return []
         self._has_run_again |= bool(self._streams) and not self._is_replay
+        # A later start may only say that the output has changed.
+        if self._is_saved and not self._streams:
+            self._was_undone = not (self._is_replay or line.get("resumed", False))
         # Output that is still void begins with the newer output, and is longer.
         voided = self._streams | self._voided
         self._voided = {stream: old for stream, old in voided.items() if old.is_behind}
@@ -97,6 +103,8 @@ class ExecProgress:
         incidents = parse_incidents(turn)
         if has_changed or self._has_run_again:
             incidents = merge_incidents(incidents, [describe_second_run(has_changed=has_changed)])
+        if self._was_undone:
+            incidents = merge_incidents(incidents, [UNDONE_RUN])
         return Exit(
             code=parse_status(line["status"]),
             timed_out=line["status"] == "timed_out",

@@ -306,9 +306,9 @@ class Exit:
     replayed: bool = field(default=False, kw_only=True, compare=False)
     """This is the recorded result of an earlier request with the same key."""
     turn: TurnInfo | None = field(default=None, kw_only=True, compare=False)
-    incidents: tuple[Incident, ...] = detail(())
+    incidents: tuple[Incident, ...] = field(default=(), kw_only=True, compare=False)
     """What the machine did to the sandbox since the last result, and to this command."""
-    masked: bool = detail(False)
+    masked: bool = field(default=False, kw_only=True, compare=False)
     """An incident may have changed the result. A trainer leaves such an episode out."""
 
 

@@ -301,7 +301,7 @@ class AsyncSandbox:
         fields = {"checkpoint": checkpoint, "key": choose_key(key)}
         wishes = {"verify": verify, "files_only": files_only}
         restored = await post_demanding(self._api, f"{self._url}/rollback", fields, wishes)
-        self._seen.all = ()
+        self._seen.begin_anew(key)
         return list(self._note_restore(restored).writes_not_undone)
 
     async def restore(

@@ -53,6 +53,9 @@ fn is_freeze(stall: Duration, switches: Switches) -> bool {
 pub(crate) struct FrozenTime {
     all: Duration,
     long: Duration,
+    /// The time from which the host has taken none of the job's waiting output.
+    held_since: Option<Instant>,
+    longest_hold: Duration,
 }
 
 impl FrozenTime {
@@ -73,9 +76,20 @@ impl FrozenTime {
         added
     }
 
-    /// Returns the sum of the long freezes.
-    pub(crate) fn long(&self) -> Duration {
-        self.long
+    /// Notes whether the job's output waits for the host. That time still counts for its limit, or
+    /// a reader that never reads would keep the job alive for ever.
+    pub(crate) fn note_hold(&mut self, is_held: bool, now: Instant) {
+        let since = self.held_since.unwrap_or(now);
+        self.longest_hold = self.longest_hold.max(now - since);
+        self.held_since = is_held.then_some(since);
+    }
+
+    /// Returns the sum of the long freezes. A long hold counts too if the job has timed out.
+    pub(crate) fn sum_up(&self, has_timed_out: bool) -> Duration {
+        match has_timed_out && self.longest_hold >= LONG {
+            true => self.long.max(self.longest_hold),
+            false => self.long,
+        }
     }
 }
 
@@ -103,12 +117,27 @@ mod tests {
         let mut frozen = FrozenTime::default();
         frozen.add(Duration::from_millis(100));
         frozen.add(Duration::from_millis(3000));
-        assert_eq!(frozen.long(), Duration::from_millis(3000));
+        assert_eq!(frozen.sum_up(false), Duration::from_millis(3000));
         let pause = Duration::from_millis(2990);
         assert_eq!(
-            (frozen.remove(pause), frozen.long()),
+            (frozen.remove(pause), frozen.sum_up(false)),
             (pause, Duration::ZERO)
         );
         assert_eq!(frozen.remove(pause), Duration::from_millis(110));
+    }
+
+    #[test]
+    fn only_one_long_hold_of_the_output_explains_a_time_out() {
+        let (mut frozen, start) = (FrozenTime::default(), Instant::now());
+        let at = |ms| start + Duration::from_millis(ms);
+        for (is_held, ms) in [(true, 0), (false, 900), (true, 900), (true, 1800)] {
+            frozen.note_hold(is_held, at(ms));
+        }
+        assert_eq!(frozen.sum_up(true), Duration::ZERO);
+        frozen.note_hold(false, at(1900));
+        assert_eq!(
+            (frozen.sum_up(true), frozen.sum_up(false)),
+            (LONG, Duration::ZERO)
+        );
     }
 }

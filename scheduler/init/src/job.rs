@@ -205,7 +205,7 @@ pub(crate) struct Job {
     pub(crate) timed_out: bool,
     /// The time of the next signal to a job that runs out of time.
     pub(crate) signal_at: Option<Instant>,
-    pub(crate) frozen: FrozenTime,
+    frozen: FrozenTime,
 }
 
 impl Job {
@@ -242,6 +242,19 @@ impl Job {
     pub(crate) fn discount_freeze(&mut self, freeze: Duration) {
         self.frozen.add(freeze);
         self.signal_at = self.signal_at.and_then(|at| at.checked_add(freeze));
+    }
+
+    /// Notes whether its output waits for a host that does not read.
+    pub(crate) fn note_hold(&mut self, needed: NeededOffsets, now: Instant) {
+        let is_full =
+            |output: &Output, from| output.fd.is_some() && output.readable_bytes(from) == 0;
+        let is_held = is_full(&self.stdout, needed.stdout) || is_full(&self.stderr, needed.stderr);
+        self.frozen.note_hold(is_held && self.is_running(), now);
+    }
+
+    /// Returns the time for which the host has held it up, for its result.
+    pub(crate) fn sum_up_freezes(&self) -> Duration {
+        self.frozen.sum_up(self.timed_out)
     }
 
     /// Moves its time limit back, since a freeze was a user's pause.

@@ -195,7 +195,9 @@ impl Server {
             if job.is_running() && !job.awaits_pid() && job.signal_at.is_some_and(|t| t <= now) {
                 job.signal_timeout();
             }
+            job.note_hold(needed, now);
             job.move_data(needed, &mut self.scratch, &mut self.log);
+            job.note_hold(needed, now);
             if matches!(job.phase, Phase::Finished(_)) {
                 self.abandoned.extend(job.take_outputs());
             }
@@ -281,7 +283,7 @@ impl Server {
             }
             Request::ReadFreezes { job } => match self.find_job(&job) {
                 Some(index) => Reply::Event(Event::Frozen {
-                    ms: self.jobs[index].frozen.long().as_millis() as u64,
+                    ms: self.jobs[index].sum_up_freezes().as_millis() as u64,
                 }),
                 None => refuse(ErrorKind::NotFound, format!("no job {job:?}")),
             },

@@ -1,7 +1,7 @@
 //! `tidepool restore`, `rollback` and `fork`.
 //!
-//! `--dry-run` prints the request, the sandbox and the checkpoint. It restores nothing, but its diff
-//! saves the present files.
+//! `--dry-run` prints the request, the sandbox and the checkpoint. It restores nothing, but its
+//! diff saves the present files.
 
 use clap::Args;
 use serde::Serialize;
@@ -382,7 +382,12 @@ async fn print_plan(
         None
     };
     // The diff may have saved the present files, in a new turn.
-    let sandbox = client.ask(&calls::show_sandbox(&id)).await?;
+    let sandbox = match &undone {
+        Some(diff) if Some(diff.to) != sandbox.checkpoint => {
+            client.ask(&calls::show_sandbox(name)).await?
+        }
+        _ => sandbox,
+    };
     let plan = Plan {
         dry_run: true,
         action,

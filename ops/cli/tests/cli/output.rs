@@ -34,7 +34,7 @@ pub(crate) fn turn(n: u64, verdict: &str) -> Value {
         "stats": {"captured_bytes": 4096, "sent_bytes": 1536, "sent_chunks": 1,
             "full_bytes": 1 << 20, "frozen_us": 850, "exposed_us": 12_340, "observed_us": 200,
             "captured_us": 1100},
-        "record_bytes": 300, "status": {"code": 0},
+        "record_bytes": 300, "masked": false, "status": {"code": 0},
     });
     assert!(serde_json::from_value::<TurnInfo>(value.clone()).is_ok());
     value
@@ -59,7 +59,7 @@ pub(crate) fn image() -> Value {
 pub(crate) fn restored() -> Value {
     json!({"sandbox": sandbox("web", "running"), "checkpoint": hash('c'), "turn": 7,
         "verified": true, "processes_restored": 1, "fetched_bytes": 2048, "fetch_ms": 200,
-        "duration_ms": 350})
+        "duration_ms": 350, "masked": false})
 }
 
 fn diff() -> Value {

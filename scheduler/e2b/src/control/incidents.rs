@@ -35,8 +35,9 @@ pub(super) async fn read_incidents(
                 all.entry(id).or_default().add(incident);
             }
         }
-        // A team sees only a part of each page, so only an empty page is the last one.
-        if page.events.is_empty() && range.after >= Some(page.next_after) {
+        // A page may lack the events of an earlier team with the same name, and so be short.
+        let is_short = sandbox.is_some() && page.events.len() < PAGE as usize;
+        if is_short || range.after >= Some(page.next_after) {
             return Ok(all);
         }
         range.after = Some(page.next_after);

@@ -107,8 +107,10 @@ pub(crate) async fn fork_sandbox(
             let made = find_made(host, &request.name, origin.as_ref(), e).await?;
             let info = describe_complete(host, &made).await?;
             let first = host.store.read_turns(made.id, FIRST_TURN, 1).await?.pop();
-            let incidents = first.map(|turn| turn.record.list_untold());
-            let mut info = describe_repeated(info, incidents.unwrap_or_default(), since)?;
+            let first = first
+                .map(|turn| turn.record)
+                .filter(|turn| turn.turn == FIRST_TURN);
+            let mut info = describe_repeated(info, first.as_ref(), since)?;
             if request.verify {
                 verify_repeated(host, &mut info, request.files_only, &report).await?;
             }

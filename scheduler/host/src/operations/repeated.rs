@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tidepool_host_client::calls;
-use tidepool_proto::api::{Incidents, RestoreInfo, SandboxInfo};
+use tidepool_proto::api::{Incident, RestoreInfo, SandboxInfo};
+use tidepool_proto::turn::TurnRecord;
 use tidepool_proto::{ErrorKind, ErrorReason, TurnNo};
 
 use crate::error::{HostError, Result};
@@ -95,15 +96,18 @@ async fn ask_holder(host: &Host, sandbox: &Sandbox) -> Result<SandboxInfo> {
     Err(HostError::unavailable(ErrorReason::Starting, text))
 }
 
-/// Answers a request that was carried out before. Nothing is restored or fetched for it.
+/// Answers a request that was carried out before. Nothing is restored or fetched for it. `first`
+/// is the turn of the first request, unless that turn has expired.
 pub(crate) fn describe_repeated(
     sandbox: SandboxInfo,
-    incidents: Incidents,
+    first: Option<&TurnRecord>,
     since: Instant,
 ) -> Result<RestoreInfo> {
     let checkpoint = sandbox.checkpoint.ok_or_else(|| {
         HostError::not_found(format!("{} has no checkpoint any more", sandbox.name))
     })?;
+    let mut incidents = first.map(TurnRecord::list_untold).unwrap_or_default();
+    incidents.extend(first.map(|first| Incident::of_replay(first.turn, false)));
     Ok(RestoreInfo {
         checkpoint,
         turn: sandbox.turn,

@@ -24,7 +24,7 @@ pub(crate) enum Occasion {
 
 impl Restore<'_> {
     /// Gives the new instance the incidents of this restore, and those that are still untold.
-    pub(super) fn note_incidents(
+    pub(super) async fn note_incidents(
         &self,
         state: &mut TurnState,
         target: &Target,
@@ -42,10 +42,16 @@ impl Restore<'_> {
                 .iter()
                 .for_each(|own| running.jobs.note_incident(own));
             running.local.untold.incidents = untold;
-            if let Some(last) = planned_end.filter(|_| !is_asleep && !target.plan.notes.paused) {
-                running
-                    .jobs
-                    .note_freeze(now_ms().saturating_sub(last.started_ms));
+            if let Some(last) =
+                planned_end.filter(|_| !running.local.paused && !running.jobs.is_empty())
+            {
+                let stopped_ms = now_ms().saturating_sub(last.started_ms);
+                // A sleep, and a stop that its user ends, count as a pause.
+                if is_asleep || !self.is_unattended() {
+                    running.count_pause(stopped_ms).await;
+                } else {
+                    running.jobs.note_freeze(stopped_ms);
+                }
             }
         } else {
             new.extend(target.plan.notes.harm.clone());

@@ -217,7 +217,7 @@ impl<'a> Restore<'a> {
             checkpoint: Some(done.checkpoint),
             ..host.sandboxes.describe(sandbox)
         };
-        let mut repeated = describe_repeated(sandbox, done.list_untold(), Instant::now())?;
+        let mut repeated = describe_repeated(sandbox, Some(&done), Instant::now())?;
         repeated.writes_not_undone = list_writes_after(self.sandbox, &Default::default());
         repeated.writes_not_undone.retain(|write| write.unseen);
         if request.verify {

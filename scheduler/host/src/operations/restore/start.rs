@@ -133,7 +133,8 @@ impl Restore<'_> {
         state.running = Some(running.await?);
         state.turn = head.as_ref().map_or(TurnNo(0), |(_, _, turn)| *turn);
         state.previous = Some((target.checkpoint, target.stored.clone()));
-        self.note_incidents(state, target, newest_turn, record.asleep_since_ms.is_some());
+        self.note_incidents(state, target, newest_turn, record.asleep_since_ms.is_some())
+            .await;
         // A rollback also undoes the turns that have changed nothing: their keys have to know.
         let undoes_turns = !target.is_newest && state.turn > target.stored.turn;
         let goes_back = undoes_turns || head.is_none_or(|(id, _, _)| id != target.checkpoint);

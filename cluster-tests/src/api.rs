@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::DeserializeOwned;
 pub use tidepool_host_client::calls;
-use tidepool_host_client::{Call, ClientError, HostClient};
+use tidepool_host_client::{Call, ClientError, Events, HostClient};
 use tidepool_proto::api::{Event, ExecEvent, ExecRequest, TurnInfo};
 use tidepool_proto::turn::ExitStatus;
 use tokio::runtime::Runtime;
@@ -66,6 +66,18 @@ impl Api {
         let result = self.run(async { Ok(self.host.ask(&call).await) });
         let failure = result.expect("an answer").err();
         failure.unwrap_or_else(|| panic!("{call} succeeded"))
+    }
+
+    /// Sends a call, and returns its events up to the end of the response.
+    pub fn read_all_events<T: DeserializeOwned>(&self, call: Call<Events<T>>) -> Result<Vec<T>> {
+        self.run(async {
+            let mut events = self.host.ask(&call).await?;
+            let mut all = Vec::new();
+            while let Ok(event) = events.next_event().await {
+                all.push(event);
+            }
+            Ok(all)
+        })
     }
 
     /// Runs a command in a sandbox. An error of the daemon downcasts to `ApiError`.

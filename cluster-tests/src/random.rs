@@ -3,6 +3,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use tidepool_store_testing::rng::mix;
+
 /// SplitMix64.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
@@ -10,6 +12,11 @@ pub struct Random(u64);
 impl Random {
     pub fn new(seed: u64) -> Self {
         Self(seed)
+    }
+
+    /// Starts the choices of a fuzzer's seed. The constant is "tidepool" in ASCII.
+    pub fn for_fuzzer(seed: u64) -> Self {
+        Self(seed ^ 0x7469_6465_706f_6f6c)
     }
 
     /// Takes the seed from an environment variable, or from the clock, and prints it.
@@ -26,16 +33,14 @@ impl Random {
     }
 
     pub fn number(&mut self) -> u64 {
+        let number = mix(self.0);
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        number
     }
 
-    /// Returns a number below `bound`.
+    /// Returns a number below `bound`, or 0 if that is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        self.number() % bound
+        self.number() % bound.max(1)
     }
 
     /// Returns true in one of `of` cases.

@@ -6,9 +6,7 @@ use serde_json::{Value, json};
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::counter::{ASK, start_counter};
 use tidepool_cluster_tests::host::is_init;
-use tidepool_cluster_tests::output::{
-    EXIT_CONFLICT, EXIT_UNAVAILABLE, exit_code_of, id_of, stdout_of,
-};
+use tidepool_cluster_tests::output::{EXIT_UNAVAILABLE, exit_code_of, id_of, stdout_of};
 use tidepool_cluster_tests::{CommandOutput, Fleet, SharedHost, TestHost, wait_until};
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::files::{ChangeFiles, FileChange, FileQuery};
@@ -201,31 +199,6 @@ fn diffs_and_dry_runs_see_the_present_and_wake_nothing() {
         &format!("checkpoint diff lab~g @1 @{before_rollback}"),
     );
     assert!(kept.stdout.contains("root/file"), "{kept:?}");
-}
-
-#[test]
-fn key_that_a_rollback_has_undone_is_masked_or_refused() {
-    let host = SharedHost::borrow();
-    host.create("a");
-    let exec = |options: &str| run(&host, &format!("exec a --key {options}"));
-    let replay = |options: &str| {
-        let mut told = list_incidents(&exec(options).json()["turn"]);
-        told.retain(|kind| kind.starts_with("replay"));
-        told
-    };
-    let (solve, grade) = ("solve -- touch /answer", "grade -- ls /answer");
-    assert_eq!([replay(solve), replay(grade)], [[""; 0]; 2]);
-    assert_eq!([replay(solve), replay(grade)], [["replay"]; 2]);
-    // The grade has changed nothing, so its checkpoint is the state before it.
-    run(&host, "rollback a --to @2").json();
-    assert_eq!([replay(solve), replay(grade)], [["replay"], ["replay!"]]);
-    run(&host, "rollback a --to @1").json();
-    assert_eq!(replay(solve), ["replay!"]);
-    let refused = exec("solve --refuse-undone -- touch /answer");
-    assert_eq!(refused.code, EXIT_CONFLICT, "{refused:?}");
-    assert_eq!(list_told(&host, "a"), [""; 0]);
-    run(&host, "rollback a --to @2").json();
-    assert_eq!(replay("solve --refuse-undone -- touch /answer"), ["replay"]);
 }
 
 #[test]

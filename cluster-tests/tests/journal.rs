@@ -7,7 +7,7 @@ use std::process::{Child, Stdio};
 
 use serde_json::Value;
 use tidepool_cluster_tests::output::{EXIT_CONFLICT, id_of, stdout_of};
-use tidepool_cluster_tests::{CommandOutput, SharedHost, TestHost, wait_until};
+use tidepool_cluster_tests::{CommandOutput, TestHost, wait_until};
 
 fn exec_args<'a>(key: &'a str, script: &'a str) -> [&'a str; 8] {
     ["exec", "a", "--key", key, "--", "sh", "-c", script]
@@ -61,20 +61,6 @@ fn repeated_key_returns_a_large_output_completely() {
     host.kill();
     host.start();
     same(run(&host, "k", &script));
-}
-
-#[test]
-fn journaled_key_with_another_command_is_refused() {
-    let host = SharedHost::borrow();
-    host.create("a");
-    run(&host, "k", "echo one");
-    let refused = host.cli(exec_args("k", "echo two"));
-    assert_refused(&refused, "k");
-    assert!(
-        refused.stderr.contains(r#"turn 2 ran "sh -c 'echo one'""#),
-        "{refused:?}"
-    );
-    assert_eq!(run(&host, "k", "echo one")["replayed"], true);
 }
 
 #[test]

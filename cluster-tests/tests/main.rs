@@ -25,6 +25,7 @@ mod lifecycle;
 mod limits;
 mod logs;
 mod machine;
+mod matrix;
 mod merge;
 mod microvms;
 mod one_host;

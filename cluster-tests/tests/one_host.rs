@@ -309,7 +309,7 @@ fn removed_sandbox_leaves_nothing_on_the_host() {
 
 #[test]
 fn invalid_request_has_the_exit_code_of_its_error() {
-    let host = TestHost::new();
+    let host = SharedHost::borrow();
     host.create("a");
     let code = |args: &[&str]| {
         let output = host.cli(args);

@@ -25,11 +25,7 @@ pub fn merge_file_effects(a: &FileEffects, b: FileEffects) -> FileEffects {
 
 /// The result lacks the previous checkpoint.
 pub fn summarize(observation: &Observation, pristine: Option<&MemoryFiles>) -> TurnEffects {
-    let files = match &observation.files {
-        FileEffects::Inodes(list) if list.is_empty() => FileChanges::None,
-        FileEffects::Inodes(list) => FileChanges::Inodes(list.len() as u64),
-        FileEffects::Everything { reason } => FileChanges::Unknown(reason.clone()),
-    };
+    let files = summarize_files(&observation.files);
     let mut processes = ProcessChanges {
         alive: Some(observation.processes.alive),
         ran: observation.processes.ran,
@@ -64,5 +60,14 @@ pub fn summarize(observation: &Observation, pristine: Option<&MemoryFiles>) -> T
         open_dirty: Tristate::No,
         tmpfs: changed,
         ..TurnEffects::default()
+    }
+}
+
+/// Counts the changed files, for the capture policy.
+pub fn summarize_files(effects: &FileEffects) -> FileChanges {
+    match effects {
+        FileEffects::Inodes(list) if list.is_empty() => FileChanges::None,
+        FileEffects::Inodes(list) => FileChanges::Inodes(list.len() as u64),
+        FileEffects::Everything { reason } => FileChanges::Unknown(reason.clone()),
     }
 }

@@ -10,8 +10,8 @@ from pathlib import Path
 
 Leaks = Iterator[tuple[int, str]]
 
-# The two files that put the daemon together.
-EXEMPT = ("daemon/startup.rs", "main.rs")
+# The files that put the daemon together.
+EXEMPT = ("daemon/startup.rs", "daemon/tests/rig.rs", "main.rs")
 
 # The modules, types and programs of each back end, in both crates.
 CONTAINER = (
@@ -35,7 +35,7 @@ RECORD_FIELD = "criu_timeout"
 SHARED = re.compile(
     r"Sandbox(Spec|Name|Error|Freezer)|HostMount|Network|Total(Limits|Memory)|Shortcuts?"
     r"|InitClient|INIT_PORT\w*|Key|Job\w*|LogPiece|Finished|ExitStatus|ErrorKind|SignalScope"
-    r"|find_refusal_reason|NetworkProblem|LinkRange|Router|NameAnswer|Traffic|join_helper_cgroup"
+    r"|NetworkProblem|LinkRange|Router|NameAnswer|Traffic|join_helper_cgroup"
     r"|list_search_domains|BoundDir"
 )
 RUNTIME_PATH = re.compile(r"\btidepool_runtime\b(?:::(\{[^}]*\}|\w+))?")
@@ -59,6 +59,17 @@ RULES = {
     # Computed disks are made with that directory, and replaced ones are read through it.
     r"dir\.upper\(\)": ("disks/",),
 }
+
+
+# Only the table of abilities, and the tests that expect its words, refuse by the kind of a sandbox.
+ABILITIES = ("backend/abilities.rs", "daemon/tests/")
+KIND = r"(?:groups?|microVMs?|kind of sandbox)"
+# A text that blames a kind, or an error that follows at once from a question about the kind.
+REFUSAL_BY_KIND = (
+    rf'"[^"\n]*\b(?:{KIND} (?:cannot|can have neither)|is (?:a|no) {KIND}|cannot run in a {KIND})\b'
+    r"|\bif [^{;]*(?:\.group\b|\bis_container\(|\bIsolation::|\bis_of_vms\(|\bneeds::GROUPS)"
+    r"[^{;]*\{\s*(?:let text =[^;]*;\s*)?return (?:Err\(HostError::invalid|invalid\()"
+)
 
 
 def search(pattern: str, code: str) -> list[tuple[int, str]]:
@@ -126,6 +137,32 @@ def find_runtime_leaks(file: str, source: str) -> Leaks:
     return number_lines(code, [leak for pattern in patterns for leak in search(pattern, code)])
 
 
+def find_refusals_by_kind(file: str, source: str) -> Leaks:
+    """Yields each refusal by the kind of a sandbox that the table of abilities has not made.
+
+    >>> def count(source, file="operations/fork.rs"):
+    ...     return len(list(find_refusals_by_kind(file, source)))
+    >>> count('invalid("a microVM cannot have this"); invalid("{name} is a group, and so")')
+    2
+    >>> count('if s.group.is_some() {\\n let text = "no";\\n return Err(HostError::invalid(text))')
+    1
+    >>> count('if spec.group.is_some() { add_need() } warn!("cannot listen inside a microVM")')
+    0
+    >>> count('"a group cannot"', "backend/abilities.rs")
+    0
+    """
+    code = strip_comments(source)
+    return number_lines(code, [] if file.startswith(ABILITIES) else search(REFUSAL_BY_KIND, code))
+
+
+def check_abilities(root: Path) -> list[str]:
+    return [
+        f"{path}:{line}: this refuses by the kind of a sandbox; use the host's {ABILITIES[0]}"
+        for path in sorted(root.rglob("*.rs"))
+        for line, _ in find_refusals_by_kind(str(path.relative_to(root)), path.read_text())
+    ]
+
+
 def check_sources(root: Path, shared: str, find_leaks: Callable[[str, str], Leaks]) -> list[str]:
     if not (root / shared).is_dir():
         return [f"{root} has no {shared}: name the sources of the host and of the runtime"]
@@ -139,4 +176,5 @@ def check_sources(root: Path, shared: str, find_leaks: Callable[[str, str], Leak
 if __name__ == "__main__":
     leaks = check_sources(Path(sys.argv[1]), "backend/", find_host_leaks)
     leaks += check_sources(Path(sys.argv[2]), "resources/", find_runtime_leaks)
+    leaks += [*check_abilities(Path(sys.argv[1])), *check_abilities(Path(sys.argv[2]))]
     sys.exit("\n".join(leaks) or None)

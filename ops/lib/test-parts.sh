@@ -11,7 +11,7 @@ declare -A PART_FILTERS=(
     [fuzzers]='package(tidepool-effect-fuzz)'
     [groups]='binary(end_to_end) & test(/^groups::/)'
     [hostile]='package(tidepool-hostile-fuzz)'
-    [microvms]='binary(end_to_end) & test(/^microvms::/)'
+    [microvms]='binary(end_to_end) & test(/^(microvms::|matrix::microvm)/)'
     [programs]='binary(end_to_end) & test(/^(images|programs)::/)'
     [upgrades]='(binary(end_to_end) & test(/^upgrade::/)) | (binary(chaos) & test(/_of_release_/))'
 )

@@ -68,6 +68,26 @@ pub enum ErrorReason {
     Other,
 }
 
+/// The cause of a refusal of the store, for the hosts that act on it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RefusalReason {
+    NameTaken = 1,
+    /// The host that claims a sandbox is not active.
+    HostClosed = 2,
+}
+
+impl RefusalReason {
+    /// Returns the number of a reason on the wire, which is 0 for none.
+    pub fn encode(reason: Option<Self>) -> u32 {
+        reason.map_or(0, |reason| reason as u32)
+    }
+
+    pub fn decode(number: u32) -> Option<Self> {
+        let all = [Self::NameTaken, Self::HostClosed];
+        all.into_iter().find(|reason| *reason as u32 == number)
+    }
+}
+
 impl ErrorKind {
     /// Returns the exit code of `tidepool` for this kind.
     pub fn exit_code(self) -> u8 {

@@ -148,16 +148,6 @@ impl Assignment {
             && (needed.is_none() || needed == arch(host))
     }
 
-    /// Returns the reason of an assignment that takes a sandbox from a host in this state.
-    pub fn describe_displacement(host: &str, state: HostState) -> String {
-        format!("host {host} is {}", state.name())
-    }
-
-    /// Returns the name of the host whose loss is the reason of this assignment.
-    pub fn find_lost_host(&self) -> Option<&str> {
-        self.reason.strip_prefix("host ")?.strip_suffix(" is lost")
-    }
-
     /// Lists the hosts that failed to restore the sandbox, the most recent last.
     pub fn refusals(&self) -> impl Iterator<Item = &[u8]> {
         self.refused_by.chunks(HostId::LEN)

@@ -12,7 +12,7 @@
 //!   defined in `proto/wire`, and [`placement`] and [`image_keys`], by which sandboxes fit hosts;
 //! - [`api`], the host daemon's HTTP API, and [`exec_output`], which joins its answers for one
 //!   command;
-//! - [`volume`], the stored record of a volume.
+//! - [`volume`], the stored record of a volume, and [`texts`], which reads facts from sentences.
 //!
 //! A chunk is stored compressed, under a name that only its domain can compute:
 //!
@@ -54,6 +54,7 @@ pub mod recipe;
 pub mod sealed;
 pub mod size;
 pub mod teams;
+pub mod texts;
 pub mod tree;
 pub mod turn;
 pub mod turn_notes;
@@ -62,7 +63,7 @@ pub mod wire;
 
 pub use body::{DomainKey, MAX_CHUNK_LEN};
 pub use codec::FormatError;
-pub use error::{ErrorKind, ErrorReason};
+pub use error::{ErrorKind, ErrorReason, RefusalReason};
 pub use ids::{
     CheckpointId, ChunkName, DomainId, Epoch, GcRound, GroupId, HostId, HostRun, NodeId, SandboxId,
     SessionId, TreeId, TurnNo,

@@ -17,6 +17,8 @@ pub const BUILT_IN: &[&str] = &[
     RESIZE,
     VOLUMES,
     GROUPS,
+    GROUP_VOLUMES,
+    GROUP_RESIZE,
 ];
 /// The host filters a sandbox's traffic, and keeps its ledger of writes.
 pub const EGRESS: &str = "tidepool.egress";
@@ -30,6 +32,10 @@ pub const PLACEMENT: &str = "tidepool.placement";
 pub const LIFETIMES: &str = "tidepool.lifetimes";
 /// The host runs sandboxes of several containers.
 pub const GROUPS: &str = "tidepool.groups";
+/// The host mounts named volumes and images in the default service of a group.
+pub const GROUP_VOLUMES: &str = "tidepool.group-volumes";
+/// The host shares the limits in the record of a group among the group's services.
+pub const GROUP_RESIZE: &str = "tidepool.group-resize";
 /// The host starts a sandbox with the limits of its record, which may exceed its checkpoint's.
 pub const RESIZE: &str = "tidepool.resize";
 /// The host mounts volumes, and saves their files before it removes their writer.

@@ -36,7 +36,6 @@ mod ops;
 pub mod outside;
 pub mod ranges;
 pub mod recover;
-pub mod rng;
 pub mod run;
 mod sandbox;
 pub mod script;

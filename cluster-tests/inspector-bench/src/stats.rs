@@ -4,7 +4,7 @@
 use std::fmt;
 
 use tidepool_cluster_tests::figures::{median, quantile};
-use tidepool_effect_fuzz::rng::Rng;
+use tidepool_cluster_tests::random::Random;
 
 const RESAMPLES: usize = 1000;
 
@@ -25,7 +25,7 @@ impl fmt::Display for Estimate {
 
 /// Estimates the median and its interval by bootstrapping with a fixed seed.
 pub(crate) fn estimate(values: &[f64]) -> Estimate {
-    let mut rng = Rng::new(1);
+    let mut rng = Random::for_fuzzer(1);
     let mut medians = Vec::with_capacity(RESAMPLES);
     for _ in 0..RESAMPLES {
         let resample: Vec<f64> = (0..values.len())

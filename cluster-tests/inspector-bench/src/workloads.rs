@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
-use tidepool_effect_fuzz::rng::Rng;
+use tidepool_cluster_tests::random::Random;
 
 /// A workload whose processor time is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -169,7 +169,7 @@ fn run_tool(program: &str, arguments: &[&str]) -> Result<()> {
 
 /// Creates `count` files of up to 6 KB in directories of 50.
 fn create_tree(at: &Path, count: u32, seed: u64) -> Result<()> {
-    let mut rng = Rng::new(seed);
+    let mut rng = Random::for_fuzzer(seed);
     for i in 0..count {
         let dir = at
             .join(format!("d{}", i / 1000))
@@ -215,7 +215,7 @@ fn create_repository(at: &Path) -> Result<()> {
 
 fn create_c_program(at: &Path) -> Result<()> {
     fs::create_dir_all(at)?;
-    let mut rng = Rng::new(3);
+    let mut rng = Random::for_fuzzer(3);
     let mut main = String::from("#include <stdio.h>\n");
     let mut calls = String::new();
     for file in 0..C_FILES {

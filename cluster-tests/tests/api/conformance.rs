@@ -1,15 +1,10 @@
 //! schemathesis sends random requests, valid and invalid, to a daemon. None may cause a server
 //! error or a response outside the document. `hooks.py` prepares and confines them.
 
-use std::io::{BufRead, BufReader, Write};
-use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::Command;
 
-use tidepool_cluster_tests::api::calls;
-use tidepool_cluster_tests::{TestHost, run_command};
-use tidepool_proto::ErrorKind;
-use tidepool_proto::api::{CreateSandbox, ImageKind, ImportImage};
+use tidepool_cluster_tests::run_command;
 
 use super::{ADDR, issue, repository, with_listening_host};
 
@@ -67,52 +62,4 @@ fn boundary_values_and_many_random_requests_get_responses_within_the_document() 
     run_schemathesis(&format!(
         "--phases=coverage,fuzzing --max-examples=25 --include-path-regex={paths}"
     ));
-}
-
-#[test]
-fn bad_requests_are_refused_as_invalid_and_keep_their_connection() {
-    let (host, scratch) = (TestHost::empty(), tempfile::tempdir().unwrap());
-    let api = host.api();
-    let mut import = ImportImage {
-        name: "empty".into(),
-        source: scratch.path().display().to_string(),
-        kind: Some(ImageKind::Tar),
-        ..ImportImage::default()
-    };
-    let no_tar = api.expect_failure(calls::import_image(&import));
-    import.kind = None;
-    api.ask(calls::import_image(&import)).unwrap();
-    let too_many = api.expect_failure(calls::create_sandbox(&CreateSandbox {
-        name: "web".into(),
-        image: "empty".into(),
-        pids: Some((1 << 22) + 1),
-        ..CreateSandbox::default()
-    }));
-    let too_much = api.expect_failure(calls::create_sandbox(&CreateSandbox {
-        name: "web".into(),
-        image: "empty".into(),
-        memory_bytes: Some(1 << 63),
-        ..CreateSandbox::default()
-    }));
-    for (refusal, text) in [
-        (too_much, "below 8 EiB"),
-        (no_tar, "is not a tar"),
-        (too_many, "at most 4194304"),
-    ] {
-        assert_eq!(refusal.kind(), ErrorKind::Invalid, "{refusal}");
-        assert!(refusal.to_string().contains(text), "{refusal}");
-    }
-
-    let mut stream = BufReader::new(UnixStream::connect(host.socket()).unwrap());
-    let head = "PUT /v1/sandboxes/web/files/content?mode=x HTTP/1.1\r\nContent-Length: 4\r\n\r\n";
-    // Each body is sent only after its refusal has arrived.
-    for _ in 0..2 {
-        stream.get_mut().write_all(head.as_bytes()).unwrap();
-        let mut response = Vec::new();
-        stream.read_until(b'}', &mut response).unwrap();
-        let response = String::from_utf8(response).unwrap();
-        assert!(response.starts_with("HTTP/1.1 400"), "{response}");
-        assert!(response.contains(r#"{"kind":"invalid""#), "{response}");
-        stream.get_mut().write_all(b"text").unwrap();
-    }
 }

@@ -1,5 +1,6 @@
 //! Groups: several containers as one sandbox.
 
+mod changes;
 mod connections;
 mod services;
 

@@ -86,8 +86,6 @@ fn check_requests(host: &TestHost) {
     assert_eq!(read.stdout, "db\n", "{read:?}");
     assert_ne!(host.cli(["cp", "g:/root/own", "-"]).code, 0);
     assert_eq!(read_log(host, "g --service db"), "listening\n");
-    let resized = host.cli(["sandbox", "resize", "g", "--cpus=1"]);
-    assert!(resized.stderr.contains("it is a group"), "{resized:?}");
     let api = host.api();
     let tunnel = api.ask(calls::open_port_of("g", Some("db"), 5000));
     drop(tunnel.expect("db listens"));

@@ -1,6 +1,8 @@
 //! The groups and the volumes of a release.
 
+use serde_json::json;
 use tidepool_cluster_tests::TestHost;
+use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::stdout_of;
 use tidepool_cluster_tests::release::Release;
 
@@ -76,4 +78,28 @@ fn groups_and_volumes_of_the_last_release_open_whole() {
     assert_eq!(LISTINGS.map(|line| run_line(&host, line)), listed);
     check_volumes(&host);
     check_groups(&host);
+}
+
+#[test]
+fn last_release_refuses_a_resized_group_and_a_group_with_a_named_volume() {
+    let mut host = TestHost::new();
+    let group = json!({"services": [{"name": "app", "image": "small"}]});
+    create_group(&host, "resized", group.clone());
+    run_line(&host, "sandbox resize resized --cpus 1");
+    run_line(&host, "volume create out");
+    let volumes = json!([{"name": "out", "path": "/out"}]);
+    let request = json!({"name": "writer", "image": "", "group": group, "volumes": volumes});
+    let create = calls::create_sandbox(&serde_json::from_value(request).unwrap());
+    host.api().ask(create).unwrap();
+    run_line(&host, "sandbox rm resized writer");
+    host.stop();
+    host.use_release(Some(&Release::find(LAST)));
+    host.start();
+    for (name, need) in [("resized", "group-resize"), ("writer", "group-volumes")] {
+        let refused = host.cli(["restore", name]);
+        assert!(
+            refused.stderr.contains(&format!("tidepool.{need}")),
+            "{refused:?}"
+        );
+    }
 }

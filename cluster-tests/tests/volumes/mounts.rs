@@ -2,7 +2,6 @@
 
 use serde_json::json;
 use tidepool_cluster_tests::TestHost;
-use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::{EXIT_CONFLICT, EXIT_INVALID, EXIT_NOT_FOUND};
 
 use super::{assert_refused, read_file, run, run_inside, write_file};
@@ -76,12 +75,6 @@ fn check_refusals(host: &TestHost) {
     assert_eq!(run(host, "volume show home")["writer"], json!(null));
     assert_refused(host, "volume create home", EXIT_CONFLICT, "exists");
     assert_refused(host, "volume create a:b", EXIT_INVALID, "cannot name");
-
-    let group = json!({"name": "bad", "image": "", "volumes": [{"name": "home", "path": "/v"}],
-        "group": {"services": [{"name": "a", "image": "small"}]}});
-    let create = calls::create_sandbox(&serde_json::from_value(group).unwrap());
-    let refusal = host.api().expect_failure(create).to_string();
-    assert!(refusal.contains("neither --volume"), "{refusal}");
 }
 
 #[test]

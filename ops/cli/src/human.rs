@@ -75,17 +75,16 @@ pub(crate) fn escape(text: &str) -> String {
     out
 }
 
-/// Names the command that doubles a sandbox's memory. A microVM or a group has no such command.
+/// Names the command that doubles a sandbox's memory. A microVM has no such command.
 pub(crate) fn advise_more_memory(sandbox: &SandboxInfo) -> String {
-    let is_resizable = sandbox.isolation.is_container() && sandbox.services.is_empty();
+    let is_resizable = sandbox.isolation.is_container();
     match sandbox.limits.memory_bytes.filter(|_| is_resizable) {
         Some(bytes) => format!(
             "for more memory, run `tidepool sandbox resize {} --memory {}M`",
             escape(&sandbox.name),
             bytes.div_ceil(1 << 19)
         ),
-        None if sandbox.services.is_empty() => "see --memory of `tidepool sandbox create`".into(),
-        None => "see the service's `mem_limit`, else --memory of `tidepool sandbox create`".into(),
+        None => "see --memory of `tidepool sandbox create`".into(),
     }
 }
 

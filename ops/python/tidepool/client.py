@@ -264,6 +264,8 @@ class AsyncClient:
 
     async def _start_sandbox(self, request: Json, room: RoomWait, has_key: bool) -> AsyncSandbox:
         info = await self._send_creation(request, room)
+        for warning in info.get("warnings", []):
+            logging.getLogger("tidepool").warning("%s", warning)
         self._renewer.begin(info["id"], info.get("lifetime"))
         sandbox = AsyncSandbox(self._api, info, renewer=self._renewer)
         try:

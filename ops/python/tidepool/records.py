@@ -147,6 +147,8 @@ class SandboxInfo:
     ignore: tuple[str, ...] = detail(())
     not_covered: tuple[str, ...] = detail(())
     """State that no checkpoint covers, such as a mounted directory of the host."""
+    warnings: tuple[str, ...] = detail(())
+    """A sentence for each of its options that has no effect on its kind of sandbox."""
     retention_labels: dict[str, str] | None = detail(None)
     services: tuple[Json, ...] = detail(())
     waiting_writes: tuple[WriteInfo, ...] = detail(())
@@ -191,7 +193,7 @@ class RestoreInfo:
     contents_verified: bool = False
     writes_not_undone: tuple[WriteInfo, ...] = ()
     incidents: tuple[Incident, ...] = ()
-    """What the machine did to the restored state. The next command's result repeats them."""
+    """The incidents of the restored state. The next command's result repeats them."""
     masked: bool = False
 
 
@@ -307,7 +309,7 @@ class Exit:
     """This is the recorded result of an earlier request with the same key."""
     turn: TurnInfo | None = field(default=None, kw_only=True, compare=False)
     incidents: tuple[Incident, ...] = field(default=(), kw_only=True, compare=False)
-    """What the machine did to the sandbox since the last result, and to this command."""
+    """The incidents of this command, and those of the sandbox since the last result."""
     masked: bool = field(default=False, kw_only=True, compare=False)
     """An incident may have changed the result. A trainer leaves such an episode out."""
 

@@ -347,7 +347,10 @@ class AsyncSandbox:
         pids: int | None = None,
         cpus: float | None = None,
     ) -> SandboxInfo:
-        """Raises limits, and keeps the processes. Only `cpus` can also be lowered."""
+        """Raises limits, and keeps the processes. Only `cpus` can also be lowered.
+
+        The services of a group share each new limit in proportion to their present limits.
+        """
         limits = {"memory_bytes": memory_bytes, "disk_bytes": disk_bytes, "pids": pids}
         limits["cpu_millis"] = None if cpus is None else round(cpus * 1000)
         info = await self._api.call("POST", f"{self._url}/resize", room=RoomWait(0), json=limits)

@@ -172,8 +172,8 @@ pub struct PatchQuery {
 }
 
 /// The warning that clients show for `has_newer_changes`.
-pub const NEWER_CHANGES: &str = "a running sandbox may have newer changes, which this result lacks; \
-they could not be saved first, or this token may only read";
+pub const NEWER_CHANGES: &str = "a running sandbox may have newer changes, which this result \
+lacks; they could not be saved first, or this token may only read";
 
 /// The changes of files between two checkpoints, as `git apply` takes them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -35,7 +35,7 @@ pub struct TurnInfo {
     /// Requests to the outside that were refused, replayed or left in doubt, as sentences.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub egress: Vec<String>,
-    /// What the machine did to the sandbox since the last result, and to this command.
+    /// The incidents of this command, and those of the sandbox since the last result.
     #[serde(default, skip_serializing_if = "Incidents::is_empty")]
     #[schema(value_type = Vec<Incident>)]
     pub incidents: Incidents,
@@ -177,7 +177,7 @@ pub struct RestoreInfo {
     /// waited. Its clocks and timers have advanced by this time, as in a pause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_for_ms: Option<u64>,
-    /// What the machine did to the restored state. The next command's result repeats the list.
+    /// The incidents of the restored state. The next command's result repeats the list.
     #[serde(default, skip_serializing_if = "Incidents::is_empty")]
     #[schema(value_type = Vec<Incident>)]
     pub incidents: Incidents,

@@ -322,6 +322,9 @@ pub struct SandboxInfo {
     /// has lost its volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<AttachedVolume>,
+    /// A sentence for each of its options that has no effect on its kind of sandbox.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     #[serde(default, skip_serializing_if = "Activity::is_empty")]
     pub activity: Activity,
 }
@@ -410,6 +413,7 @@ pub struct SandboxLimits {
 }
 
 /// Gives a sandbox new limits. Absent fields keep their values. Only `cpu_millis` can be lowered.
+/// The services of a group share each new limit in proportion to their present limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ResizeSandbox {
@@ -438,7 +442,7 @@ pub struct Annotation {
 }
 
 /// The resources that a running sandbox uses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SandboxUsage {
     /// Processor time since its last start or restore.
     pub cpu_us: u64,

@@ -83,7 +83,7 @@ pub struct VolumeWriter {
     /// The sandbox's name.
     pub sandbox: String,
     pub id: SandboxId,
-    /// The volume's path in the sandbox.
+    /// The volume's path in the sandbox. In a group, the path begins with the service.
     pub path: String,
 }
 

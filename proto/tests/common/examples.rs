@@ -8,7 +8,7 @@ use prost::Message;
 use prost::encoding::{WireType, decode_key, encode_key};
 
 /// Fields that are newer than some examples. Those must read them as unset.
-const UNSET_FIELDS: [&str; 10] = [
+const UNSET_FIELDS: [&str; 11] = [
     ", restart_s: 0, forget_after_s: 0",
     ", features: []",
     ", needs: []",
@@ -19,6 +19,7 @@ const UNSET_FIELDS: [&str; 10] = [
     ", expected_version: None",
     ", image: 0",
     ", images: None",
+    ", reason: 0",
 ];
 
 /// Checks that each example's bytes decode to its message and back, and that every operation of

@@ -27,6 +27,7 @@ use tidepool_proto::recipe::BlobRef;
 use tidepool_proto::tree::{Kind, Meta, TreeNode};
 
 use crate::diff::{join, printable_or_root, same_content, size};
+use crate::groups::volumes::VOLUMES_DIR;
 use crate::overlay::{Entries, LayeredDir, VisibleEntry, overlay_nodes};
 
 /// Files that identify a sandbox. They are never merged.
@@ -50,6 +51,51 @@ pub struct Merge {
     pub conflicts: Vec<MergeConflict>,
     /// For a link group in the edits, the path of a file in `ours` to which the new names link.
     pub kept_links: BTreeMap<u64, Vec<u8>>,
+}
+
+impl Merge {
+    /// Selects the edits at and below a directory at the top, with paths relative to it.
+    pub fn select_below(&self, top: &[u8]) -> Self {
+        let strip = |path: &[u8]| match path.strip_prefix(top)? {
+            [] => Some(Vec::new()),
+            [b'/', rest @ ..] => Some(rest.to_vec()),
+            _ => None,
+        };
+        let select_edit = |edit: &Edit| {
+            Some(Edit {
+                path: strip(&edit.path)?,
+                ..edit.clone()
+            })
+        };
+        let links = self.kept_links.iter();
+        Self {
+            edits: self.edits.iter().filter_map(select_edit).collect(),
+            conflicts: Vec::new(),
+            kept_links: links
+                .filter_map(|(group, path)| Some((*group, strip(path)?)))
+                .collect(),
+        }
+    }
+}
+
+/// The places of the roots in the merged trees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Roots {
+    /// The top is the only root.
+    One,
+    /// The top of a group has the root of each service, and the directory of the volumes.
+    ByService,
+}
+
+impl Roots {
+    fn is_identity_file(self, path: &[u8]) -> bool {
+        let mut parts = path.splitn(2, |byte| *byte == b'/');
+        if self == Self::ByService {
+            let is_service = parts.next() != Some(VOLUMES_DIR.as_bytes());
+            return is_service && parts.any(|rest| IDENTITY_FILES.contains(&rest));
+        }
+        IDENTITY_FILES.contains(&path)
+    }
 }
 
 /// A change to one entry of `ours`.
@@ -78,21 +124,23 @@ pub enum EditAction {
 pub fn merge<E>(
     image: &TreeNode,
     uppers: Versions<&TreeNode>,
+    roots: Roots,
     prefer: Option<MergeSide>,
     load: impl FnMut(&BlobRef) -> Result<TreeNode, E>,
 ) -> Result<Merge, E> {
     let mut walk = MergeWalk {
         load,
+        roots,
         prefer,
         merge: Merge::default(),
     };
     let list_visible = |upper: &TreeNode| overlay_nodes(image.clone(), upper.clone());
-    let roots = align_entries(Versions {
+    let tops = align_entries(Versions {
         base: list_visible(uppers.base),
         ours: list_visible(uppers.ours),
         theirs: list_visible(uppers.theirs),
     });
-    let mut levels = vec![(Vec::new(), roots)];
+    let mut levels = vec![(Vec::new(), tops)];
     while let Some((dir, entries)) = levels.last_mut() {
         let Some((name, entry)) = entries.next() else {
             levels.pop();
@@ -143,6 +191,7 @@ enum Outcome {
 
 struct MergeWalk<L> {
     load: L,
+    roots: Roots,
     prefer: Option<MergeSide>,
     merge: Merge,
 }
@@ -154,7 +203,7 @@ impl<E, L: FnMut(&BlobRef) -> Result<TreeNode, E>> MergeWalk<L> {
         path: &[u8],
         entry: EntryVersions,
     ) -> Result<Option<Versions<LayeredDir>>, E> {
-        if IDENTITY_FILES.contains(&path) {
+        if self.roots.is_identity_file(path) {
             return Ok(None);
         }
         let is_dir = |entry: &Option<VisibleEntry>| entry.as_ref().is_some_and(|e| e.is_dir());

@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use proptest::prelude::*;
 use tidepool_proto::api::{ChangeKind, MergeSide};
 use tidepool_proto::tree::{Content, Entry, Kind, Meta, TreeNode};
-use tidepool_scheduler_core::merge::{EditAction, Merge, Versions, merge};
+use tidepool_scheduler_core::merge::{EditAction, Merge, Roots, Versions, merge};
 
 use crate::common::{Model, Nodes, OPAQUE, root};
 
@@ -32,7 +32,7 @@ fn merge_nodes(
         theirs: &theirs,
     };
     let load = |blob: &_| Ok::<_, Infallible>(nodes.borrow_mut().load(blob));
-    merge(image, uppers, prefer, load).unwrap()
+    merge(image, uppers, Roots::One, prefer, load).unwrap()
 }
 
 /// Returns the tree that processes see: an upper over an image.

@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use tidepool_fs::restore::{apply_edits, fetch_contents};
 use tidepool_fs::{load_node, load_root};
 use tidepool_proto::tree::{Meta, TreeNode};
-use tidepool_scheduler_core::merge::{Merge, Versions, merge};
+use tidepool_scheduler_core::merge::{Merge, Roots, Versions, merge};
 
 use crate::common::{Chunks, Scratch, capture_all, noise};
 
@@ -25,7 +25,10 @@ fn merge_dirs(scratch: &Scratch, chunks: &mut Chunks) -> Merge {
         ours: &base,
         theirs: &theirs,
     };
-    merge(&image, uppers, None, |blob| load_node(chunks, blob)).unwrap()
+    merge(&image, uppers, Roots::One, None, |blob| {
+        load_node(chunks, blob)
+    })
+    .unwrap()
 }
 
 #[test]

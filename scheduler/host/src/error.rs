@@ -5,7 +5,8 @@ use std::fmt::{self, Display};
 use std::sync::Arc;
 
 use tidepool_proto::api::ApiError;
-use tidepool_proto::{ErrorKind, ErrorReason};
+use tidepool_proto::texts::read_init_refusal;
+use tidepool_proto::{ErrorKind, ErrorReason, RefusalReason};
 
 /// A failed operation of the daemon.
 #[derive(Debug, Clone)]
@@ -19,6 +20,10 @@ pub struct HostError {
     pub(crate) concerns_processes: bool,
     /// Set if a turn that failed so may succeed at a second attempt.
     pub(crate) obstacle: Option<Obstacle>,
+    /// The store's reason, if the store has refused the request.
+    pub(crate) refusal: Option<RefusalReason>,
+    /// The message without the advice, if [`Self::advise`] has added advice.
+    pub(crate) cause: Option<Box<str>>,
     pub(crate) source: Option<Arc<dyn Error + Send + Sync>>,
 }
 
@@ -57,6 +62,8 @@ impl HostError {
             reason: Some(ErrorReason::Other),
             concerns_processes: false,
             obstacle: None,
+            refusal: None,
+            cause: None,
             source: None,
         }
     }
@@ -104,7 +111,25 @@ impl HostError {
     /// Puts the failed action before the message.
     pub fn context(self, doing: impl Display) -> Self {
         let message = format!("{doing}: {}", self.message);
-        Self { message, ..self }
+        let cause = (self.cause.as_ref()).map(|cause| format!("{doing}: {cause}").into());
+        Self {
+            message,
+            cause,
+            ..self
+        }
+    }
+
+    /// Ends the message with a way out.
+    pub(crate) fn advise(mut self, advice: &str) -> Self {
+        self.cause
+            .get_or_insert_with(|| self.message.as_str().into());
+        self.message = format!("{}; {advice}", self.message);
+        self
+    }
+
+    /// Returns the message for a caller that takes the way out by itself.
+    pub(crate) fn describe_cause(&self) -> &str {
+        self.cause.as_deref().unwrap_or(&self.message)
     }
 
     /// Marks a lasting obstacle to a restore of processes, whatever its kind.
@@ -217,7 +242,7 @@ impl From<tidepool_runtime::SandboxError> for HostError {
         };
         let reason = match &e {
             S::NotRunning(_) | S::MemoryLost(_) => ErrorReason::Interrupted,
-            S::Refused { text, .. } => tidepool_runtime::find_refusal_reason(text),
+            S::Refused { text, .. } => read_init_refusal(text),
             _ => ErrorReason::Other,
         };
         Self::new(kind, chain(&e)).because(reason).with_source(e)

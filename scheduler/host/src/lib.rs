@@ -33,7 +33,7 @@
 //! | [`state`] | the state directory, the lease, and limits on disk, memory and processes |
 //! | `models` | the URLs and keys of model services, and the connections to them |
 //! | `engine` | the order of checkpoints of all sandboxes |
-//! | `fuse`, `key`, `metrics`, [`progress`], [`error`], [`config`] | used by all |
+//! | `fuse`, `key`, `metrics`, `series`, [`progress`], [`error`], [`config`] | used by all |
 //!
 //! Invariants:
 //! - The exit of a command is sent only after its turn is committed.
@@ -49,6 +49,8 @@ pub mod api;
 mod backend;
 mod backup;
 mod builds;
+#[cfg(test)]
+mod clock;
 mod cluster;
 mod compose;
 pub mod config;
@@ -72,6 +74,7 @@ mod operations;
 pub mod progress;
 pub mod run;
 pub mod sandbox;
+mod series;
 pub mod state;
 pub mod store;
 mod teams;
@@ -79,4 +82,6 @@ pub mod turn;
 mod vm;
 mod volumes;
 
-use tidepool_basics::{clock, keyed_locks};
+#[cfg(not(test))]
+use tidepool_basics::clock;
+use tidepool_basics::keyed_locks;

@@ -24,14 +24,16 @@ const BLOCKING_WAIT: Duration = Duration::from_secs(5);
 
 /// Runs the daemon until a signal or a failure of its store node ends it.
 pub fn run_daemon(config: Config) -> Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .thread_stack_size(STACK_BYTES)
-        .enable_all()
-        .build()
-        .context("starting threads")?;
+    let runtime = build_runtime()?;
     let ended = runtime.block_on(run(config));
     runtime.shutdown_timeout(BLOCKING_WAIT);
     ended
+}
+
+pub(crate) fn build_runtime() -> Result<tokio::runtime::Runtime> {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let built = builder.thread_stack_size(STACK_BYTES).enable_all().build();
+    built.context("starting threads")
 }
 
 async fn run(config: Config) -> Result<()> {

@@ -386,17 +386,6 @@ impl SandboxSpec {
     }
 
     fn validate_vm(&self) -> Result<()> {
-        if self.group.is_some() {
-            return invalid("a group cannot run in a microVM; its services are containers");
-        }
-        if !self.bound_dirs.is_empty() {
-            return invalid(
-                "a microVM cannot have --volume or --mount-image; use `tidepool cp` instead",
-            );
-        }
-        if !self.mounts.is_empty() {
-            return invalid("a microVM cannot have --mount; copy the files with `tidepool cp`");
-        }
         if self
             .memory_bytes
             .is_some_and(|m| !(MIN_VM_MEMORY_BYTES..=256 << 30).contains(&m))

@@ -92,7 +92,6 @@ pub use container::dumps::Dump;
 pub use container::restores::RestoreWarnings;
 pub use container::spares::SpareContainer;
 pub use error::{Result, SandboxError};
-pub use init_client::refusals::find_refusal_reason;
 pub use init_client::{Finished, InitClient, Job, JobControl, JobEvent, JobRequest};
 pub use inits::Inits;
 pub use link_range::LinkRange;

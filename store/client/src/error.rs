@@ -1,7 +1,8 @@
 //! Errors of calls.
 
-use tidepool_proto::ErrorKind;
+use tidepool_proto::texts::read_store_refusal;
 use tidepool_proto::wire::WireError;
+use tidepool_proto::{ErrorKind, RefusalReason};
 
 /// A failed call. The kind tells the caller how to react; the text tells people what failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -9,6 +10,7 @@ use tidepool_proto::wire::WireError;
 pub struct ClientError {
     kind: ErrorKind,
     text: String,
+    reason: Option<RefusalReason>,
     /// The request was sent more than once, so an earlier copy may have succeeded and caused this
     /// error.
     was_resent: bool,
@@ -23,6 +25,7 @@ impl ClientError {
         Self {
             kind,
             text: text.into(),
+            reason: None,
             was_resent: false,
             upload_again: false,
             is_disk_full: false,
@@ -53,6 +56,16 @@ impl ClientError {
     /// Returns the kind, which tells the caller how to react.
     pub fn kind(&self) -> ErrorKind {
         self.kind
+    }
+
+    pub fn reason(&self) -> Option<RefusalReason> {
+        self.reason
+    }
+
+    /// Takes the number of a reason from the wire. Older nodes send only the text.
+    pub(crate) fn with_reason(mut self, number: u32) -> Self {
+        self.reason = RefusalReason::decode(number).or(read_store_refusal(self.kind, &self.text));
+        self
     }
 
     pub(crate) fn after_attempts(mut self, attempts: u32) -> Self {

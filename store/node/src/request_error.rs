@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use tidepool_proto::wire::{self, Response, WireError, response};
-use tidepool_proto::{ErrorKind, GroupId, NodeId};
+use tidepool_proto::{ErrorKind, GroupId, NodeId, RefusalReason};
 use tidepool_store_client::ClientError;
 use tidepool_store_state_machine::{ReadError, Refusal};
 
@@ -14,6 +14,7 @@ use crate::storage::db::DbError;
 pub(crate) struct RequestError {
     kind: ErrorKind,
     text: String,
+    reason: Option<RefusalReason>,
     /// The error came through this node's client, usually from another node.
     is_remote: bool,
     /// A retry may succeed.
@@ -31,6 +32,7 @@ impl RequestError {
         Self {
             kind,
             text: text.into(),
+            reason: None,
             is_remote: false,
             again: false,
             upload_again: false,
@@ -75,6 +77,11 @@ impl RequestError {
         Self::new(ErrorKind::Failed, format!("unexpected answer from {of}"))
     }
 
+    pub(crate) fn because(self, reason: RefusalReason) -> Self {
+        let reason = Some(reason);
+        Self { reason, ..self }
+    }
+
     /// Adds the subject in front of the text.
     pub(crate) fn about(self, subject: impl Display) -> Self {
         Self {
@@ -116,6 +123,7 @@ impl RequestError {
             again: self.again,
             upload_again: self.upload_again,
             disk_full: self.disk_full,
+            reason: RefusalReason::encode(self.reason),
         })
         .into()
     }
@@ -136,6 +144,7 @@ impl From<WireError> for RequestError {
 impl From<Refusal> for RequestError {
     fn from(e: Refusal) -> Self {
         Self {
+            reason: e.reason,
             again: e.again,
             upload_again: e.upload_again,
             ..Self::new(e.kind, e.text)
@@ -171,6 +180,7 @@ impl From<DbError> for RequestError {
 impl From<ClientError> for RequestError {
     fn from(e: ClientError) -> Self {
         Self {
+            reason: e.reason(),
             is_remote: true,
             again: e.kind() == ErrorKind::Unavailable,
             upload_again: e.upload_again(),

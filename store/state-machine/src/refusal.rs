@@ -4,8 +4,8 @@
 //! The kind `Corruption` is an exception: it stops a replica that is not the only voter, since
 //! refusing alone would diverge. Never use it for bad input.
 
-use tidepool_proto::ErrorKind;
 use tidepool_proto::wire::WireError;
+use tidepool_proto::{ErrorKind, RefusalReason};
 
 use crate::kv::ReadError;
 
@@ -15,6 +15,7 @@ use crate::kv::ReadError;
 pub struct Refusal {
     pub kind: ErrorKind,
     pub text: String,
+    pub reason: Option<RefusalReason>,
     /// The same command may succeed if it is sent again with the bodies it assumed to be stored.
     pub again: bool,
     /// A chunk that the command needs may have been collected. Pin and upload again, then retry.
@@ -26,6 +27,7 @@ impl Refusal {
         Self {
             kind,
             text: text.into(),
+            reason: None,
             again: false,
             upload_again: false,
         }

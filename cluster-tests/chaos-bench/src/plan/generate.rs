@@ -205,7 +205,7 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
         add_resizes_and_logs(&mut script.steps, seed);
         add_volumes(&mut script, seed);
         add_ready_instances(&mut script, seed);
-        add_groups(&mut script.setup, seed);
+        add_groups(&mut script.setup, seed, version);
         add_untouched_servers(&mut script.setup, seed);
     }
     script
@@ -221,12 +221,18 @@ fn add_untouched_servers(setup: &mut Setup, seed: u64) {
     }
 }
 
-fn add_groups(setup: &mut Setup, seed: u64) {
+fn add_groups(setup: &mut Setup, seed: u64, version: Version) {
+    let are_able = setup.is_wholly_of_0_6(version);
     let random = &mut Random::new(seed.rotate_left(24) ^ 92);
-    let forbids = |option: &String| option == "--isolation=vm" || option == OWN_VOLUME;
     for options in &mut setup.sandbox_options {
-        if random.one_in(3) && !options.iter().any(forbids) {
+        let has = |option: &str| options.iter().any(|own| own == option);
+        if !random.one_in(3) || has("--isolation=vm") {
+            continue;
+        }
+        if !has(OWN_VOLUME) {
             options.push((*random.pick(&[GROUP, GROUP_WITH_VOLUME])).into());
+        } else if are_able {
+            options.push(GROUP.into());
         }
     }
 }

@@ -17,10 +17,10 @@ pub(crate) const SMALL_MEMORY: &str = "--total-memory=160MiB";
 /// The option with which each new sandbox of a place keeps its files in a volume of its own.
 pub(crate) const OWN_VOLUME: &str = "--volume=OWN:/w";
 
-/// Two options of a place that the command line lacks. They make its sandbox a group, and with the
-/// second, the workload's files lie on a volume that both services mount.
 /// Such a sandbox lacks the directory of the ticks, which would rule out ready instances.
 pub(crate) const NO_MOUNT: &str = "--label=mounts=none";
+/// Two options of a place that the command line lacks. They make its sandbox a group, and with the
+/// second, the workload's files lie on a volume that both services mount.
 pub(crate) const GROUP: &str = "--group";
 pub(crate) const GROUP_WITH_VOLUME: &str = "--group=volume";
 
@@ -31,6 +31,14 @@ pub(crate) enum Version {
     V0_4,
     V0_5,
     V0_6,
+}
+
+impl Setup {
+    /// Returns whether all hosts are of release 0.6 or later. Older hosts tell no incidents, and
+    /// can neither merge nor resize a group, nor give it a named volume.
+    pub(crate) fn is_wholly_of_0_6(&self, version: Version) -> bool {
+        version >= Version::V0_6 && !self.is_mixed
+    }
 }
 
 impl Version {

@@ -8,7 +8,7 @@ use tidepool_proto::api::{CheckpointInfo, ForkRequest, MergeRequest, RestoreRequ
 use super::life::{check_verification, forget_sandbox, note_rollback};
 use super::turns::{acknowledge_key, draw_command, run_command, save_memory, take_turn};
 use crate::plan::model::{Sandbox, State};
-use crate::plan::script::{Action, Version};
+use crate::plan::script::{Action, GROUP, GROUP_WITH_VOLUME, Version};
 use crate::rig::client::unless_gone;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
@@ -196,9 +196,14 @@ pub(super) fn merge_fork(world: &mut World, parent: &mut Sandbox) -> Checked {
 
 /// Checks that the patch of a fork creates the file of a slot, which the fork has just written.
 fn check_patch(world: &World, fork: &Sandbox, slot: u64) -> Checked {
+    let top = match [GROUP_WITH_VOLUME, GROUP].map(|option| fork.has_option(option)) {
+        [true, _] => "/.volumes/work",
+        [_, true] => "/main/w",
+        _ => "/w",
+    };
     let query = PatchQuery {
         from: "@1".into(),
-        dir: Some(format!("/w/d{}", slot / 2)),
+        dir: Some(format!("{top}/d{}", slot / 2)),
         ..Default::default()
     };
     let patch = world.client.ask(|| calls::make_patch(&fork.name, &query))?;

@@ -94,7 +94,11 @@ fn applies(world: &World, step: Step) -> bool {
     let sandbox = &world.sandboxes[&step.place];
     let (runs, is_cluster) = (sandbox.phase == Running, world.setup.hosts > 1);
     match step.operation {
-        Operation::Merge | Operation::Resize if sandbox.has_option(GROUP) => false,
+        Operation::Merge | Operation::Resize
+            if sandbox.has_option(GROUP) && !world.setup.is_wholly_of_0_6(world.version) =>
+        {
+            false
+        }
         Operation::Turn(Action::Agent) => runs && sandbox.has_option("--agent"),
         Operation::Turn(Action::FillBytes | Action::FillInodes) => {
             runs && sandbox.has_option("--disk")

@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Result, anyhow, bail};
 use tidepool_cluster_tests::TestHost;
+use tidepool_cluster_tests::random::Random;
 use tidepool_cluster_tests::release::Release;
 
 use crate::recover::STOP;
-use crate::rng::Rng;
 use sandbox::Sandbox;
 
 /// The areas of operations that the program knows.
@@ -64,7 +64,7 @@ enum Disturbance {
 }
 
 impl Disturbance {
-    fn choose(rng: &mut Rng) -> Self {
+    fn choose(rng: &mut Random) -> Self {
         match rng.below(40) {
             0 => Self::KillDaemon,
             1..=6 => Self::RollBack,
@@ -151,7 +151,7 @@ impl<'a> SeedRun<'a> {
             bail!("the undisturbed program {crash}");
         }
         let mut sandbox = Sandbox::start(&self.host, "disturbed", seed, areas)?;
-        let mut rng = Rng::new(seed);
+        let mut rng = Random::for_fuzzer(seed);
         for pair in expected.windows(2) {
             if STOP.load(Ordering::Relaxed) {
                 return Ok(());

@@ -8,10 +8,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use rustix::fs::{Advice, FallocateFlags, copy_file_range, fadvise, fallocate};
+use tidepool_cluster_tests::random::Random;
 use tidepool_fs::DirtyInode;
 use tidepool_fs::capture::LARGE_FILE_BYTES;
-
-use crate::rng::Rng;
 
 const BLOCK: u64 = 4096;
 const SECTOR: u64 = 512;
@@ -62,7 +61,7 @@ pub(super) struct EditedFile {
 }
 
 /// Returns noise, in which none, some or half of the blocks are zeros.
-fn draw_bytes(rng: &mut Rng, len: u64) -> Vec<u8> {
+fn draw_bytes(rng: &mut Random, len: u64) -> Vec<u8> {
     let mut bytes = vec![0; len as usize];
     let mut hasher = blake3::Hasher::new();
     hasher.update(&rng.number().to_le_bytes());
@@ -77,7 +76,7 @@ fn draw_bytes(rng: &mut Rng, len: u64) -> Vec<u8> {
 }
 
 impl EditedFile {
-    pub(super) fn create(path: PathBuf, rng: &mut Rng) -> Result<Self> {
+    pub(super) fn create(path: PathBuf, rng: &mut Random) -> Result<Self> {
         fs::write(&path, draw_bytes(rng, FIRST_BYTES))?;
         let file = File::options().read(true).write(true).open(&path)?;
         let (anywhere, fd) = (std::ptr::null_mut(), file.as_raw_fd());
@@ -104,7 +103,7 @@ impl EditedFile {
     }
 
     /// Makes one random change, and describes it.
-    pub(super) fn edit(&self, rng: &mut Rng) -> Result<String> {
+    pub(super) fn edit(&self, rng: &mut Random) -> Result<String> {
         let (size, name) = (self.file.metadata()?.len(), self.path.display());
         if rng.one_in(100) || !(LARGE_FILE_BYTES..MAPPED_BYTES as u64 / 2).contains(&size) {
             fs::write(&self.path, draw_bytes(rng, FIRST_BYTES))?;

@@ -11,6 +11,7 @@ use std::ops::Range;
 
 use anyhow::Result;
 use serde::Serialize;
+use tidepool_cluster_tests::random::Random;
 use tidepool_fs::capture::{KnownChanges, LargeFiles, capture_changes, capture_tree};
 use tidepool_fs::{
     CaptureOptions, CapturedTree, ChunkSink, ChunkSource, DirtyInode, SinkError, SourceError,
@@ -22,7 +23,6 @@ use tidepool_proto::{ChunkName, DomainKey};
 use self::disk::Disk;
 pub use self::disk::RangeBreak;
 use self::edits::EditedFile;
-use crate::rng::Rng;
 use crate::run::Miss;
 
 #[derive(Clone, Copy, Debug, Default, Serialize)]
@@ -73,7 +73,7 @@ pub fn run(
     let (inspector, mut counts) = (Inspector::load(&options)?, Counts::default());
     inspector.check_disk_watch().map_err(anyhow::Error::msg)?;
     for seed in seeds {
-        let (disk, mut rng) = (Disk::mount()?, Rng::new(seed));
+        let (disk, mut rng) = (Disk::mount()?, Random::for_fuzzer(seed));
         let mut create = |name| EditedFile::create(disk.root().join(name), &mut rng);
         let mut run = SeedRun {
             files: [create("one")?, create("two")?],
@@ -117,7 +117,7 @@ struct SeedRun<'a> {
     inspector: &'a Inspector,
     disk: &'a Disk,
     broken: Option<RangeBreak>,
-    rng: Rng,
+    rng: Random,
     files: [EditedFile; 2],
     large_files: LargeFiles,
     committed: Committed,

@@ -9,9 +9,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use clap::ValueEnum;
+use tidepool_cluster_tests::random::Random;
 
 use crate::ops::HELD;
-use crate::rng::Rng;
 
 /// The number of slots: 0 is the turn's own program, the others are for actors.
 pub(crate) const SLOTS: usize = 5;
@@ -118,7 +118,7 @@ struct World {
 /// Makes the steps of one seed.
 #[derive(Debug)]
 pub(crate) struct Script {
-    rng: Rng,
+    rng: Random,
     only: Vec<Kind>,
     world: World,
     /// The model at the end of each turn that a fork or rollback may use.
@@ -138,7 +138,7 @@ pub(crate) struct Script {
 impl Script {
     /// Creates the script of a seed. A non-empty `only` limits the special kinds of operations.
     pub(crate) fn new(seed: u64, only: &[Kind]) -> Self {
-        let mut rng = Rng::new(seed);
+        let mut rng = Random::for_fuzzer(seed);
         let mut dirs = DIRS.to_vec();
         for at in 0..dirs.len() {
             let other = rng.below(dirs.len() as u64) as usize;

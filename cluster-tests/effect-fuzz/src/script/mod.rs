@@ -7,7 +7,7 @@
 
 mod menu;
 
-use crate::rng::Rng;
+use tidepool_cluster_tests::random::Random;
 
 /// The number of slots for processes, including the first.
 pub const SLOTS: usize = 6;
@@ -45,7 +45,7 @@ pub struct Turn {
 /// The generator for the turns of one seed.
 #[derive(Debug)]
 pub struct Script {
-    rng: Rng,
+    rng: Random,
     alive: [bool; SLOTS],
     /// Processes stopped by a random operation. The stop at each boundary does not count.
     stopped: [bool; SLOTS],
@@ -69,7 +69,7 @@ pub struct Script {
     /// Start processes that work all the time. Their timing is not part of the seed.
     loops: bool,
     /// Chooses the changes by the host, in seeds that have some.
-    host: Option<Rng>,
+    host: Option<Random>,
 }
 
 impl Script {
@@ -78,7 +78,7 @@ impl Script {
         let mut alive = [false; SLOTS];
         alive[0] = true;
         Self {
-            rng: Rng::new(seed),
+            rng: Random::for_fuzzer(seed),
             alive,
             stopped: [false; SLOTS],
             looping: [false; SLOTS],
@@ -91,7 +91,7 @@ impl Script {
             sparse: seed % 2 == 1,
             loops: seed % 4 >= 2,
             // A separate generator, so that the sandbox's operations do not depend on the host's.
-            host: (seed % 6 == 1).then(|| Rng::new(!seed)),
+            host: (seed % 6 == 1).then(|| Random::for_fuzzer(!seed)),
         }
     }
 

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::api::{Api, ExecAnswer, calls};
+use tidepool_cluster_tests::random::Random;
 use tidepool_proto::api::{CreateSandbox, ExecRequest, RestoreRequest, SendInput};
 use tidepool_proto::turn::ExitStatus;
 
 use crate::recover::STOP;
-use crate::rng::Rng;
 use ways::{Act, COUNTED, FLEETING_CHANGES, HARMLESS, PYTHON_PRELUDE, UNCOUNTED};
 
 /// The name of the sandbox, and the key of its server's command.
@@ -63,7 +63,7 @@ struct SeedRun<'a> {
     host: &'a TestHost,
     api: Api,
     id: String,
-    rng: Rng,
+    rng: Random,
     counts: &'a mut Counts,
     /// The server's process on the host, and the count that it has to show.
     pid: u32,
@@ -98,7 +98,7 @@ impl<'a> SeedRun<'a> {
             host,
             api,
             id: created.id.to_string(),
-            rng: Rng::new(seed),
+            rng: Random::for_fuzzer(seed),
             counts,
             pid: 0,
             count: 0,

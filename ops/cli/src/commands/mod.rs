@@ -31,6 +31,7 @@ pub(crate) mod restore;
 pub(crate) mod retention;
 pub(crate) mod run;
 pub(crate) mod sandbox;
+mod sandbox_options;
 mod sandbox_text;
 pub(crate) mod scrub;
 pub(crate) mod secret;
@@ -114,6 +115,9 @@ fn warn_about_gaps(sandbox: &SandboxInfo, ui: Ui) {
             "the last capture of {name} failed, so its newest state is not checkpointed yet: {}",
             human::escape(why)
         ));
+    }
+    for warning in &sandbox.warnings {
+        ui.warn(&human::escape(warning));
     }
     for what in &sandbox.not_covered {
         ui.warn(&format!(

@@ -14,7 +14,8 @@ use crate::ui::Ui;
 pub(super) const AFTER_HELP: &str = "\
 Memory, processes and disk can only be raised. The new limits last over restores, and forks inherit
 them. The sandbox moves if its new memory does not fit its host, and fits another. A move and a
-larger disk close the sandbox's connections. MicroVMs and groups cannot be resized.
+larger disk close the sandbox's connections. The services of a group share each new limit in
+proportion to their present limits. MicroVMs cannot be resized.
 
 Examples:
   tidepool sandbox resize web --memory 4G

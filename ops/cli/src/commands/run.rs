@@ -16,7 +16,7 @@ use crate::args::SandboxArg;
 use crate::client::Client;
 use crate::commands::image_pull::create_with_login;
 use crate::commands::port::{Forward, PortMapping, on_loopback, parse_mapping};
-use crate::commands::sandbox::SandboxOptions;
+use crate::commands::sandbox_options::SandboxOptions;
 use crate::commands::warn_about_gaps;
 use crate::exec::{self, ExecArgs, ExecOptions};
 use crate::failure::Failure;

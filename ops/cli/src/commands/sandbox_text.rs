@@ -103,6 +103,9 @@ pub(crate) fn describe(s: &SandboxInfo) -> String {
         let resolve = format!("tidepool write resolve {} N --as done", s.name);
         rows.push(("to decide", format!("`{resolve}` or `--as repeat`")));
     }
+    for warning in &s.warnings {
+        rows.push(("warning", human::escape(warning)));
+    }
     if let Some(warning) = &s.programs_at_risk {
         rows.push(("programs at risk", human::escape(warning)));
     }

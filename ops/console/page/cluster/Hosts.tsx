@@ -51,8 +51,8 @@ export function Hosts({ overview, chosen }: { overview: Overview; chosen?: strin
   );
 }
 
-function Tile({ host, node }: { host: Host; node?: StoreNode }) {
-  const free = host.state === "lost" ? undefined : node?.free_bytes;
+function Tile({ host, node }: { host: Omit<Host, "is_this" | "kernel">; node?: StoreNode }) {
+  const free = host.state === "lost" ? undefined : (node?.free_bytes ?? undefined);
   const facts = [
     host.memory_bytes > 0 && `${formatBytes(host.memory_bytes)} memory`,
     host.memory && `${formatBytes(host.memory.used_bytes)} used`,

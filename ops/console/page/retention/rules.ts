@@ -40,7 +40,7 @@ export function readScope({ scope }: Rule): NarrowScope {
 export function toDraft(rule: Rule): Draft {
   const { sandbox, label, team, domain } = readScope(rule);
   const { last, within_ms, hourly, daily, weekly } = rule.keep;
-  const show = (value: number) => (value ? String(value) : "");
+  const show = (value?: number) => (value ? String(value) : "");
   return {
     scope: sandbox ? "sandbox" : label ? "label" : team ? "team" : domain ? "domain" : "all",
     target: sandbox ?? team ?? domain ?? (label ? `${label.key}=${label.value}` : ""),

@@ -62,9 +62,9 @@ function Heading({ sandbox }: { sandbox: Sandbox }) {
         <SandboxStatus sandbox={sandbox} />
         <Facts
           facts={{
-            Host: sandbox.host,
+            Host: sandbox.host ?? undefined,
             Image: sandbox.image,
-            Agent: sandbox.agent,
+            Agent: sandbox.agent ?? undefined,
             Turns: formatNumber(sandbox.turn),
             Size: sandbox.checkpoint_bytes ? formatBytes(sandbox.checkpoint_bytes) : undefined,
             Created: formatTime(sandbox.created_ms),

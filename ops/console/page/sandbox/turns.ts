@@ -19,13 +19,13 @@ export function choosePage(chosen: number, newest: number): { first: number; las
 }
 
 export function describeStatus({ status }: Turn): string | undefined {
-  if (status === null) return undefined;
+  if (!status) return undefined;
   if (status === "timed_out") return "timed out";
   return "code" in status ? `exit ${status.code}` : `signal ${status.signal}`;
 }
 
 export function hasFailed(turn: Turn): boolean {
-  return turn.status !== null && describeStatus(turn) !== "exit 0";
+  return Boolean(turn.status) && describeStatus(turn) !== "exit 0";
 }
 
 /** Leaves out the shell and the quotes around a script, which are the same in most turns. */

@@ -15,7 +15,7 @@ function chooseTone({ kind }: LoggedEvent): Tone {
 export function Events({ sandbox, limit }: { sandbox?: string; limit: number }) {
   const [before, setBefore] = useState<number>();
   const page = useEvents({ sandbox, limit, before });
-  const older = page.data?.next_before;
+  const older = page.data?.next_before ?? undefined;
   const pager = (
     <nav class="pager" aria-label="Pages of events">
       <button type="button" disabled={before === undefined} onClick={() => setBefore(undefined)}>

@@ -6,6 +6,7 @@
 
 mod checks;
 pub mod health;
+pub mod limits;
 pub mod networks;
 pub mod volumes;
 

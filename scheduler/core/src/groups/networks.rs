@@ -35,6 +35,14 @@ pub fn find_address(group: &Group, service: usize) -> Option<Ipv4Addr> {
     is_joined.then(|| compute_address(find_owner(group, service)))
 }
 
+/// Returns whether a connection, as in `A:PORT to B:PORT`, leads to a service.
+pub fn ends_inside(group: &Group, connection: &str) -> bool {
+    let peer = connection.rsplit(' ').next().unwrap_or_default();
+    let mut addresses = (0..group.services.len()).filter_map(|at| find_address(group, at));
+    (peer.parse::<std::net::SocketAddr>())
+        .is_ok_and(|peer| addresses.any(|address| peer.ip().to_canonical() == address))
+}
+
 /// Lists the places of `other` on the networks that it shares with `service`.
 fn list_shared(group: &Group, service: usize, other: usize) -> Vec<&ServiceNetwork> {
     let own = list_places(group, service);

@@ -42,7 +42,7 @@ pub use digest::parse_digest;
 use documents::{Configuration, Platform, is_saved_list};
 pub use error::ImageError;
 use error::io_error;
-pub use joined::{TreePart, copy_found_dir, find_dir, join_trees, split_tree};
+pub use joined::{TreePart, join_trees, split_tree};
 pub use layer::{StoredTree, store_layer};
 pub(crate) use layer::{store_node, store_root};
 pub use stack::stack_layers;

@@ -9,7 +9,7 @@ mod files;
 mod mounts;
 
 use tidepool_proto::recipe::BlobRef;
-use tidepool_proto::tree::{Entry, Kind, Meta};
+use tidepool_proto::tree::{Entry, Kind, Meta, TreeNode};
 use tidepool_proto::{DomainKey, TreeId};
 
 use self::editor::{TOP, TreeEditor};
@@ -94,9 +94,16 @@ impl Subtree {
 
     /// Loads the root directory of a tree.
     pub fn load(source: &mut dyn ChunkSource, tree: TreeId) -> Result<Self> {
-        let root = load_root(source, tree)?;
+        Self::of_root(&load_root(source, tree)?)
+    }
+
+    pub fn of_root(root: &TreeNode) -> Result<Self> {
         let top = root.entries.first().and_then(Self::of_entry);
         top.ok_or_else(|| describe_unfit(b"", NO_DIRECTORY))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.children.is_none()
     }
 
     /// Makes this directory the root of a tree.

@@ -25,6 +25,8 @@ pub struct MountPoint {
     names: Vec<String>,
     /// The directories that the image has along the path, beginning with its root.
     in_image: Vec<Subtree>,
+    /// It lies in the upper of an overlay, which must hide the image there.
+    is_opaque: bool,
 }
 
 impl MountPoint {
@@ -66,7 +68,32 @@ impl MountPoint {
             let name = String::from_utf8(name);
             names.push(name.map_err(|_| refuse("leads to a name that is not UTF-8"))?);
         }
-        Ok(Self { names, in_image })
+        let is_opaque = true;
+        Ok(Self {
+            names,
+            in_image,
+            is_opaque,
+        })
+    }
+
+    /// Names a directory among the files of a group that lies in the root of no service.
+    pub fn beside_roots(names: &[&str]) -> Self {
+        Self {
+            names: names.iter().map(|name| (*name).to_owned()).collect(),
+            in_image: Vec::new(),
+            is_opaque: false,
+        }
+    }
+
+    /// Returns the same place among the files of a group, where the root belongs to `service`.
+    pub fn below(mut self, service: &str) -> Self {
+        self.names.insert(0, service.to_owned());
+        self.in_image.insert(0, Subtree::new(PARENT_MODE, 0));
+        self
+    }
+
+    pub fn find_in_image(&self) -> Option<&Subtree> {
+        self.in_image.get(self.names.len())
     }
 
     /// Returns its absolute path.
@@ -82,8 +109,7 @@ impl MountPoint {
 
     /// Returns the image's own directory at this path in place of an empty one.
     pub fn fill_if_empty(&self, dir: Subtree) -> Subtree {
-        let of_image = self.in_image.get(self.names.len());
-        (of_image.filter(|_| dir.children.is_none()).cloned()).unwrap_or(dir)
+        (self.find_in_image().filter(|_| dir.is_empty()).cloned()).unwrap_or(dir)
     }
 
     fn join_names(&self, count: usize) -> String {
@@ -92,7 +118,7 @@ impl MountPoint {
 }
 
 /// Builds an upper with these directories, none of which lies in another or at the root. Returns
-/// it with their size.
+/// it with the size of those that lie in an overlay.
 pub fn build_upper(
     access: &mut TreeAccess<'_>,
     mounts: &[(MountPoint, Subtree)],
@@ -100,7 +126,12 @@ pub fn build_upper(
     let (mut totals, mut regrouped) = (Totals::default(), Vec::new());
     for (point, dir) in mounts {
         let path = point.names.join("/");
-        regrouped.push(regroup_links(access, dir, path.as_bytes(), &mut totals)?);
+        let counted = if point.is_opaque {
+            &mut totals
+        } else {
+            &mut Totals::default()
+        };
+        regrouped.push(regroup_links(access, dir, path.as_bytes(), counted)?);
     }
     // The same mounts give the same tree, so that their sandboxes can share a disk.
     let build_parent = |dir: &Subtree| Meta {
@@ -123,7 +154,10 @@ pub fn build_upper(
             }
             place = editor.enter(&place, name.as_bytes())?;
         }
-        put_opaque(&mut editor, &place, &dir);
+        match point.is_opaque {
+            true => put_opaque(&mut editor, &place, &dir),
+            false => editor.put(&place, dir.meta.clone(), dir.to_kind()),
+        }
     }
     let upper = editor.store(access.key, access.sink)?;
     Ok((upper.store(access)?, totals))

@@ -88,7 +88,8 @@ async fn commit_checkpoint(
         }
     }
     sandbox
-        .end_turn(host, &mut state, request, boundary)
+        .turns(host)
+        .end_turn(&mut state, request, boundary)
         .await?;
     Ok(())
 }

@@ -26,6 +26,7 @@ use crate::backend::instance::Instance;
 use crate::context::HostContext;
 use crate::error::Result;
 use crate::sandbox::Sandbox;
+use crate::sandbox::members::find_member;
 use crate::sandbox::proxy::RunningProxy;
 use crate::store::journal::Journal;
 
@@ -61,7 +62,8 @@ impl RunningProxy {
             checkpoints: Arc::default(),
         };
         let proxy = ModelProxy::new(settings, keeper);
-        let serving = match instance.listen(PROXY_PORT).await {
+        let inside = &find_member(&**instance, None).inside;
+        let serving = match inside.listen(PROXY_PORT).await {
             Ok(listener) => Some(tasks::spawn(proxy.clone().serve(listener))),
             // A process took the port while no daemon ran. That is no reason to end its sandbox.
             Err(e) => {

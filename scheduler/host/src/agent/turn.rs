@@ -68,7 +68,7 @@ impl AgentTurn {
             return self.commit_answer(key, answer, complete_at).await;
         };
         let mut state = self.instance.lock_state().await?;
-        sandbox.refresh(host, &mut state).await?;
+        sandbox.turns(host).refresh(&mut state).await?;
         if let Some(stored) = found.record.conversation.answer
             && found.record.turn == state.turn
         {
@@ -90,11 +90,11 @@ impl AgentTurn {
         complete_at: Instant,
     ) -> Result<Claim> {
         let (host, sandbox) = (&self.instance.host, &self.instance.sandbox);
-        let upload = sandbox.begin_upload(host, &self.priority);
+        let upload = sandbox.turns(host).begin_upload(&self.priority);
         let (answer, uploaded) =
             store_answer(&host.store, upload, self.request.meaning, answer).await?;
         let mut state = self.instance.lock_state().await?;
-        sandbox.refresh(host, &mut state).await?;
+        sandbox.turns(host).refresh(&mut state).await?;
         if state.unsaved == Some(state.turn) {
             // A restore runs that command again only while its turn is the newest.
             return Err(HostError::failed("the last command has no checkpoint"));

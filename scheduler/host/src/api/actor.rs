@@ -174,7 +174,9 @@ impl Actor {
     pub(super) fn changed(&self, verb: &str, sandbox: &Sandbox) -> NewEvent {
         let name = &sandbox.record.name;
         let event = self.did(&format!("sandbox.{verb}"), format!("{verb} sandbox {name}"));
-        event.about(name, sandbox.id).labelled(sandbox.labels())
+        event
+            .about(name, sandbox.id)
+            .labelled(sandbox.settings.labels())
     }
 
     pub(super) fn created(&self, info: &SandboxInfo) -> NewEvent {

@@ -6,15 +6,15 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use axum::routing::post;
 use tidepool_proto::api::*;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::actor::Actor;
 use super::responses::{LINES, stream_work};
-use super::strict::Strict;
+use super::strict::Checked;
 use crate::cluster::forks;
-use crate::error::Result;
 use crate::host::Host;
 use crate::operations::{fork, merge, ready};
 
@@ -24,8 +24,8 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
     OpenApiRouter::new()
         .routes(routes!(fork_sandbox))
         .routes(routes!(fork_many))
-        .routes(routes!(fork_sandbox_strictly))
-        .routes(routes!(fork_many_strictly))
+        .route("/v1/strict/sandboxes/{sandbox}/fork", post(fork_sandbox))
+        .route("/v1/strict/sandboxes/{sandbox}/forks", post(fork_many))
         .routes(routes!(keep_ready))
 }
 
@@ -45,7 +45,7 @@ async fn fork_sandbox(
     actor: Actor,
     Path(name): Path<String>,
     headers: HeaderMap,
-    Json(request): Json<ForkRequest>,
+    Checked(request): Checked<ForkRequest>,
 ) -> Response {
     stream_work(|report| async move {
         if actor.is_peer {
@@ -72,7 +72,7 @@ async fn fork_many(
     State(host): WithHost,
     actor: Actor,
     Path(name): Path<String>,
-    Json(request): Json<ForkMany>,
+    Checked(request): Checked<ForkMany>,
 ) -> Response {
     stream_work(|report| async move {
         let parent = host.sandboxes.find(&name)?;
@@ -83,37 +83,6 @@ async fn fork_many(
         host.events.flush().await;
         Ok(forks)
     })
-}
-
-/// Creates a fork, unless this host would ignore a field of the request.
-#[utoipa::path(
-    post, path = "/v1/strict/sandboxes/{sandbox}/fork", tag = "checkpoints",
-    request_body = ForkRequest,
-    responses((status = 200, body = Event<RestoreInfo>, content_type = LINES)),
-)]
-async fn fork_sandbox_strictly(
-    host: WithHost,
-    actor: Actor,
-    name: Path<String>,
-    headers: HeaderMap,
-    Json(request): Json<Strict<ForkRequest>>,
-) -> Result<Response> {
-    Ok(fork_sandbox(host, actor, name, headers, Json(request.into_known()?)).await)
-}
-
-/// Creates many forks, unless this host would ignore a field of the request.
-#[utoipa::path(
-    post, path = "/v1/strict/sandboxes/{sandbox}/forks", tag = "checkpoints",
-    request_body = ForkMany,
-    responses((status = 200, body = Event<Forks>, content_type = LINES)),
-)]
-async fn fork_many_strictly(
-    host: WithHost,
-    actor: Actor,
-    name: Path<String>,
-    Json(request): Json<Strict<ForkMany>>,
-) -> Result<Response> {
-    Ok(fork_many(host, actor, name, Json(request.into_known()?)).await)
 }
 
 /// Restores a checkpoint ahead, so that the next forks or the next rollback start at once.

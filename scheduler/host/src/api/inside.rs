@@ -215,11 +215,7 @@ async fn open_port(
         _ => sandbox.find_copy().await?.instance,
     };
     let member = find_member(&*instance, service.as_deref());
-    let server = match member
-        .map_or(&instance, |own| &own.instance)
-        .connect(port)
-        .await
-    {
+    let server = match member.inside.connect(port).await {
         Ok(server) => server,
         Err(e) => {
             // The sandbox may just have ended.

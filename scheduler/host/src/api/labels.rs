@@ -68,7 +68,7 @@ impl OperatorClient {
         labelled.context(format!("giving {} its retention labels", info.name))?;
         info.retention_labels = info.labels.clone();
         if let Some(sandbox) = host.sandboxes.get(info.id) {
-            sandbox.load_record(&host.store).await?;
+            sandbox.in_store(&host.store).load_record().await?;
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
 /// Gives a sandbox new limits, and keeps its processes.
 ///
 /// The sandbox moves if its new memory does not fit its host, and fits another. The request does
-/// not wake a sandbox, and is safe to repeat. MicroVMs and groups refuse it.
+/// not wake a sandbox, and is safe to repeat. MicroVMs refuse it.
 #[utoipa::path(
     post, path = "/v1/sandboxes/{sandbox}/resize", tag = "sandboxes",
     request_body = ResizeSandbox, responses((status = 200, body = SandboxInfo)),

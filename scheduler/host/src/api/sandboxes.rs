@@ -7,11 +7,12 @@ use axum::body::Body;
 use axum::extract::{DefaultBodyLimit, Path, Query, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use axum::routing::post;
 use axum::{Extension, Json};
 use futures::StreamExt;
 use serde::Serialize;
 use tidepool_basics::tasks;
-use tidepool_host_client::{ACTOR, calls};
+use tidepool_host_client::{ACTOR, Call, calls};
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::*;
 use tidepool_runtime::SignalScope;
@@ -24,7 +25,7 @@ use super::actor::Actor;
 use super::creation;
 use super::labels::OperatorClient;
 use super::responses::{BYTES, Done, LINES, MAX_CREATION, stream_events, stream_work};
-use super::strict::Strict;
+use super::strict::Checked;
 use crate::cluster::exec::ExecRelay;
 use crate::cluster::prefetch;
 use crate::cluster::search::{ask_chosen, find_other_host};
@@ -37,7 +38,8 @@ use crate::operations::restore::Restore;
 use crate::operations::salvage::salvage_sandbox;
 use crate::operations::volume_writers::mark_lost_volumes;
 use crate::operations::{annotations, checkpoint, commands, exec, history, lifecycle, pause};
-use crate::progress::QUEUED_EVENTS;
+use crate::progress::{QUEUED_EVENTS, Reporter};
+use crate::sandbox::Sandbox;
 
 /// The default and the largest `limit` of a list of turns.
 const DEFAULT_TURNS: u32 = 1000;
@@ -49,13 +51,13 @@ type WithHost = State<Arc<Host>>;
 pub(super) fn list_own_routes() -> OpenApiRouter<Arc<Host>> {
     OpenApiRouter::new()
         .routes(routes!(create_sandbox))
-        .routes(routes!(create_sandbox_strictly))
+        .route("/v1/strict/sandboxes", post(create_sandbox))
         .layer(DefaultBodyLimit::max(MAX_CREATION))
         .routes(routes!(list_images))
         .routes(routes!(import_image))
         .routes(routes!(list_sandboxes))
         .routes(routes!(run_exec))
-        .routes(routes!(run_exec_strictly))
+        .route("/v1/strict/sandboxes/{sandbox}/exec", post(run_exec))
         .routes(routes!(prefetch_sandbox))
         .routes(routes!(list_annotations))
         .routes(routes!(read_annotation))
@@ -76,8 +78,11 @@ pub(super) fn list_forwarded_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(compare_checkpoints))
         .routes(routes!(restore_sandbox))
         .routes(routes!(roll_back))
-        .routes(routes!(restore_sandbox_strictly))
-        .routes(routes!(roll_back_strictly))
+        .route(
+            "/v1/strict/sandboxes/{sandbox}/restore",
+            post(restore_sandbox),
+        )
+        .route("/v1/strict/sandboxes/{sandbox}/rollback", post(roll_back))
 }
 
 /// The forwarded routes that wake a sleeping sandbox.
@@ -181,27 +186,9 @@ async fn create_sandbox(
     actor: Actor,
     Extension(operator): Extension<OperatorClient>,
     headers: HeaderMap,
-    Json(request): Json<CreateSandbox>,
+    Checked(request): Checked<CreateSandbox>,
 ) -> Response {
     creation::respond(host, actor, operator, &headers, request)
-}
-
-/// Creates and starts a sandbox, unless this host would ignore a field of the request.
-///
-/// Hosts before 0.4 lack this route, so they refuse too.
-#[utoipa::path(
-    post, path = "/v1/strict/sandboxes", tag = "sandboxes",
-    request_body = CreateSandbox,
-    responses((status = 200, body = Event<SandboxInfo>, content_type = LINES)),
-)]
-async fn create_sandbox_strictly(
-    host: WithHost,
-    actor: Actor,
-    operator: Extension<OperatorClient>,
-    headers: HeaderMap,
-    Json(request): Json<Strict<CreateSandbox>>,
-) -> Result<Response> {
-    Ok(create_sandbox(host, actor, operator, headers, Json(request.into_known()?)).await)
 }
 
 /// Shows a sandbox.
@@ -337,7 +324,7 @@ async fn run_exec(
     State(host): WithHost,
     Path(name): Path<String>,
     headers: HeaderMap,
-    Json(request): Json<ExecRequest>,
+    Checked(request): Checked<ExecRequest>,
 ) -> Result<Response> {
     let request = exec::check_request(request)?;
     let (tx, rx) = mpsc::channel::<ExecEvent>(QUEUED_EVENTS);
@@ -348,22 +335,6 @@ async fn run_exec(
         tasks::spawn(ExecRelay::new(host, name, request, tx).run());
     }
     Ok(stream_events(rx))
-}
-
-/// Runs a command as one turn, unless this host would ignore a field of the request.
-///
-/// Hosts before 0.5 lack this route. They would run a command with a `service` in another one.
-#[utoipa::path(
-    post, path = "/v1/strict/sandboxes/{sandbox}/exec", tag = "commands",
-    request_body = ExecRequest, responses((status = 200, body = ExecEvent, content_type = LINES)),
-)]
-async fn run_exec_strictly(
-    host: WithHost,
-    name: Path<String>,
-    headers: HeaderMap,
-    Json(request): Json<Strict<ExecRequest>>,
-) -> Result<Response> {
-    run_exec(host, name, headers, Json(request.into_known()?)).await
 }
 
 /// Lists the commands under way.
@@ -530,7 +501,7 @@ async fn restore_sandbox(
     actor: Actor,
     Path(name): Path<String>,
     headers: HeaderMap,
-    Json(request): Json<RestoreRequest>,
+    Checked(request): Checked<RestoreRequest>,
 ) -> Response {
     let may_pass_on = !headers.contains_key(FORWARDED);
     stream_work(|report| async move {
@@ -540,17 +511,16 @@ async fn restore_sandbox(
         } else {
             (Restore::new(&host, &sandbox, report.clone()).run(request.clone())).await
         };
-        if may_pass_on
-            && let Err(e) = &restored
-            && let Some(target) = find_other_host(&host, &sandbox, &request, e).await
-        {
-            let call = calls::restore_sandbox(&sandbox.id.to_string(), &request);
-            return ask_chosen(&host, &target, call, &[(ACTOR, &actor.name)], &report).await;
-        }
-        let restored = restored?;
-        let event = actor.restored("sandbox.restored", &restored);
-        host.events.record(event).await;
-        Ok(restored)
+        let pass_on =
+            may_pass_on.then(|| calls::restore_sandbox(&sandbox.id.to_string(), &request));
+        let outcome = RestoreOutcome {
+            restored,
+            event: "sandbox.restored",
+            pass_on,
+        };
+        outcome
+            .finish(&host, &sandbox, &request, (&actor, &report))
+            .await
     })
 }
 
@@ -565,55 +535,51 @@ async fn roll_back(
     actor: Actor,
     Path(name): Path<String>,
     headers: HeaderMap,
-    Json(request): Json<RestoreRequest>,
+    Checked(request): Checked<RestoreRequest>,
 ) -> Response {
     let may_pass_on = !headers.contains_key(FORWARDED);
     stream_work(|report| async move {
         let sandbox = host.sandboxes.find(&name)?;
         let restore = Restore::new(&host, &sandbox, report.clone());
         let restored = restore.roll_back(request.clone()).await;
-        if may_pass_on
-            && let Err(e) = &restored
-            && let Some(target) = find_other_host(&host, &sandbox, &request, e).await
-        {
-            let call = calls::roll_back(&sandbox.id.to_string(), &request);
-            return ask_chosen(&host, &target, call, &[(ACTOR, &actor.name)], &report).await;
-        }
-        let restored = restored?;
-        let event = actor.restored("sandbox.rolled_back", &restored);
-        host.events.record(event).await;
-        Ok(restored)
+        let pass_on = may_pass_on.then(|| calls::roll_back(&sandbox.id.to_string(), &request));
+        let outcome = RestoreOutcome {
+            restored,
+            event: "sandbox.rolled_back",
+            pass_on,
+        };
+        outcome
+            .finish(&host, &sandbox, &request, (&actor, &report))
+            .await
     })
 }
 
-/// Restores a sandbox, unless this host would ignore a field of the request.
-#[utoipa::path(
-    post, path = "/v1/strict/sandboxes/{sandbox}/restore", tag = "checkpoints",
-    request_body = RestoreRequest,
-    responses((status = 200, body = Event<RestoreInfo>, content_type = LINES)),
-)]
-async fn restore_sandbox_strictly(
-    host: WithHost,
-    actor: Actor,
-    name: Path<String>,
-    headers: HeaderMap,
-    Json(request): Json<Strict<RestoreRequest>>,
-) -> Result<Response> {
-    Ok(restore_sandbox(host, actor, name, headers, Json(request.into_known()?)).await)
+/// The result of a restore or a rollback on this host.
+struct RestoreOutcome {
+    restored: Result<RestoreInfo>,
+    event: &'static str,
+    /// The same request for another host, unless another host has sent it here.
+    pass_on: Option<Call<RestoreInfo>>,
 }
 
-/// Rolls a sandbox back, unless this host would ignore a field of the request.
-#[utoipa::path(
-    post, path = "/v1/strict/sandboxes/{sandbox}/rollback", tag = "checkpoints",
-    request_body = RestoreRequest,
-    responses((status = 200, body = Event<RestoreInfo>, content_type = LINES)),
-)]
-async fn roll_back_strictly(
-    host: WithHost,
-    actor: Actor,
-    name: Path<String>,
-    headers: HeaderMap,
-    Json(request): Json<Strict<RestoreRequest>>,
-) -> Result<Response> {
-    Ok(roll_back(host, actor, name, headers, Json(request.into_known()?)).await)
+impl RestoreOutcome {
+    /// Logs a success, or passes the request on if this host is full or closed.
+    async fn finish(
+        self,
+        host: &Host,
+        sandbox: &Sandbox,
+        request: &RestoreRequest,
+        (actor, report): (&Actor, &Reporter),
+    ) -> Result<RestoreInfo> {
+        if let (Err(e), Some(call)) = (&self.restored, self.pass_on)
+            && let Some(target) = find_other_host(host, sandbox, request, e).await
+        {
+            return ask_chosen(host, &target, call, &[(ACTOR, &actor.name)], report).await;
+        }
+        let restored = self.restored?;
+        host.events
+            .record(actor.restored(self.event, &restored))
+            .await;
+        Ok(restored)
+    }
 }

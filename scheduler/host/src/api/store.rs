@@ -227,7 +227,7 @@ async fn set_labels(
     let labelled = retention::set_labels(store, &request).await?;
     if let Ok(sandbox) = daemon.host.sandboxes.find(&labelled.sandbox) {
         // After a failure, this host learns of the labels with its next listing.
-        let _ = sandbox.load_record(&daemon.host.store).await;
+        let _ = sandbox.in_store(&daemon.host.store).load_record().await;
     }
     let message = format!("changed labels of sandbox {}", labelled.sandbox);
     let event = actor.managed("retention.labels_changed", message);

@@ -1,4 +1,4 @@
-//! Observing and capturing an instance. `Sandbox::end_turn` calls a [`Capturer`], which asks its
+//! Observing and capturing an instance. `Turns::end_turn` calls a [`Capturer`], which asks its
 //! [`TurnControl`] for the verdict.
 
 use std::collections::HashSet;

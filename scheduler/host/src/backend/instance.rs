@@ -11,7 +11,7 @@ use tidepool_scheduler_core::merge::Merge;
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::disks::sandbox_dir::SandboxDir;
-use crate::error::{HostError, Result};
+use crate::error::Result;
 
 /// One life of a sandbox. A handle may outlive it, and keeps none of its resources.
 #[async_trait]
@@ -19,13 +19,10 @@ pub(crate) trait Instance: Send + Sync {
     /// Returns its name, which a later instance of the sandbox may have again.
     fn name(&self) -> &SandboxName;
 
-    /// Lists the containers of a group, in the order of its services. Another instance has none.
-    /// Ports, files and processes of a group are those of its default service.
-    fn list_services(&self) -> &[Member] {
-        &[]
-    }
+    /// Lists its members: one for each service of a group in their order, or else the only member.
+    fn list_members(&self) -> &[Member];
 
-    /// Returns whether its init lives. It must not wait for the instance: callers hold locks.
+    /// Returns whether all its inits live. It must not wait for the instance: callers hold locks.
     fn is_alive(&self) -> bool;
 
     /// Returns whether it has ended or is about to.
@@ -43,26 +40,15 @@ pub(crate) trait Instance: Send + Sync {
 
     async fn resume(&self) -> Result<()>;
 
-    /// Connects to a server on its loopback.
-    async fn connect(&self, port: u16) -> Result<TcpStream>;
-
-    /// Listens on its loopback, also while it is frozen.
-    async fn listen(&self, port: u16) -> Result<TcpListener>;
-
     /// Returns the place at which all its traffic ends, if it is filtered.
     async fn find_router(&self) -> Option<Arc<Router>>;
 
     /// Counts the bytes from a listener of the host that a client inside has yet to read.
     async fn count_unread_bytes(&self, listener_port: u16, client_port: u16) -> u64;
 
-    /// Returns whether a path exists. Links are followed as they are inside.
-    async fn has_file(&self, path: &str) -> bool;
-
     /// Writes the edits of a merge while it is frozen, after `Capturer::read_files`.
     async fn apply_merge(&self, merge: Merge, chunks: Box<dyn ChunkSource + Send>)
     -> Result<Merge>;
-
-    async fn list_processes(&self) -> Result<Vec<ProcessInfo>>;
 
     async fn read_usage(&self) -> Result<SandboxUsage>;
 
@@ -79,9 +65,7 @@ pub(crate) trait Instance: Send + Sync {
     async fn read_free_bytes(&self) -> Result<u64>;
 
     /// Gives it the limits of memory, processes and CPU time that `spec` has.
-    async fn change_limits(&self, _spec: &SandboxSpec) -> Result<()> {
-        Err(HostError::invalid("this kind of sandbox cannot be resized"))
-    }
+    async fn change_limits(&self, spec: &SandboxSpec) -> Result<()>;
 
     /// Returns whether it runs under a higher memory limit than its own, which its restore needed.
     fn is_memory_limit_raised(&self) -> bool;
@@ -103,17 +87,42 @@ impl dyn Instance {
     }
 }
 
-/// One container of a sandbox, with its init.
+/// One container of a sandbox, or the guest of a microVM.
 #[derive(Clone)]
 pub(crate) struct Member {
     /// `None` if the sandbox is no group.
     pub(crate) service: Option<String>,
+    /// It serves the requests that name no service. Each instance has one such member.
+    pub(crate) is_default: bool,
     pub(crate) init: InitClient,
-    pub(crate) instance: Arc<dyn Instance>,
+    pub(crate) inside: Arc<dyn Interior>,
 }
 
-pub(crate) fn refuse_merge() -> HostError {
-    HostError::invalid("groups cannot be merged; copy the files of a service with `tidepool cp`")
+impl Member {
+    /// Describes the member of a sandbox without services.
+    pub(crate) fn alone(init: InitClient, inside: Arc<dyn Interior>) -> Self {
+        Self {
+            service: None,
+            is_default: true,
+            init,
+            inside,
+        }
+    }
+}
+
+/// The ports, files and processes of one member.
+#[async_trait]
+pub(crate) trait Interior: Send + Sync {
+    /// Connects to a server on its loopback.
+    async fn connect(&self, port: u16) -> Result<TcpStream>;
+
+    /// Listens on its loopback, also while it is frozen.
+    async fn listen(&self, port: u16) -> Result<TcpListener>;
+
+    /// Returns whether a path exists. Links are followed as they are inside.
+    async fn has_file(&self, path: &str) -> bool;
+
+    async fn list_processes(&self) -> Result<Vec<ProcessInfo>>;
 }
 
 pub(crate) struct ProcessInfo {

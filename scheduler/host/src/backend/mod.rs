@@ -3,9 +3,12 @@
 //! A [`Backend`] starts or adopts an [`Instance`], which comes with a [`Capturer`] for its turns.
 //! `container/` and `vm/` implement them, and `ops/lint seam` keeps their names out of other code.
 
+pub(crate) mod abilities;
 pub(crate) mod backends;
 pub(crate) mod capturer;
 pub(crate) mod instance;
+#[cfg(test)]
+pub(crate) mod memory;
 
 use std::sync::Arc;
 
@@ -14,7 +17,7 @@ use tidepool_builder::Executor;
 use tidepool_proto::api::{BuildEvent, HostStatus};
 use tidepool_proto::manifest::{Compat, Manifest};
 use tidepool_proto::{ErrorKind, SandboxId, TreeId, TurnNo};
-use tidepool_runtime::{InitClient, Key, SandboxName, SandboxSpec};
+use tidepool_runtime::{Key, SandboxName, SandboxSpec};
 use tokio::sync::mpsc;
 
 use crate::backend::capturer::Capturer;
@@ -50,10 +53,6 @@ pub(crate) trait Backend: Send + Sync {
         report: &Reporter,
     ) -> Result<Box<dyn Staged>>;
 
-    fn can_restore_ahead(&self) -> bool {
-        false
-    }
-
     /// Stages a checkpoint and does the slow part of its start. All processes are frozen then.
     /// The caller destroys the instance and its directory, also after a failure.
     async fn restore_ahead(
@@ -61,9 +60,7 @@ pub(crate) trait Backend: Send + Sync {
         _manifest: &Manifest,
         _launch: &Launch<'_>,
     ) -> Result<Box<dyn RestoredAhead>> {
-        Err(HostError::invalid(
-            "this kind of sandbox cannot be restored ahead",
-        ))
+        Err(describe_missing_step("restore_ahead"))
     }
 
     /// Takes over an instance of an earlier daemon, and leaves it frozen only if it is `paused`.
@@ -98,9 +95,11 @@ pub(crate) trait Backend: Send + Sync {
     /// Prepares for the commands of one build. They end when `client` closes.
     fn open_executor(
         &self,
-        spec: SandboxSpec,
-        client: mpsc::Sender<BuildEvent>,
-    ) -> Result<Box<dyn Executor>>;
+        _spec: SandboxSpec,
+        _client: mpsc::Sender<BuildEvent>,
+    ) -> Result<Box<dyn Executor>> {
+        Err(describe_missing_step("open_executor"))
+    }
 
     /// Returns its own reasons for the end of an instance. Another back end's instance has none.
     fn explain_end(&self, name: &SandboxName) -> EndCauses;
@@ -190,22 +189,12 @@ pub(crate) struct Launch<'a> {
     pub(crate) is_new_fork: bool,
     /// For an adoption: [`Started::pristine`] of the instance's start.
     pub(crate) pristine: Option<&'a serde_json::Value>,
-    /// For the first start of a group.
-    pub(crate) archives: &'a [VolumeArchive],
-}
-
-/// The first content of a volume of a group.
-#[derive(Clone)]
-pub(crate) struct VolumeArchive {
-    pub(crate) volume: String,
-    pub(crate) tar: bytes::Bytes,
 }
 
 /// A started or adopted instance.
 pub(crate) struct Started {
     pub(crate) instance: Arc<dyn Instance>,
     pub(crate) capturer: Box<dyn Capturer>,
-    pub(crate) init: InitClient,
     /// The back end's note of the state, besides files, that a fresh start brings back by itself.
     /// `None` after a restore of processes.
     pub(crate) pristine: Option<serde_json::Value>,
@@ -224,18 +213,15 @@ pub(crate) enum Adoption<T = Started> {
     Absent,
 }
 
-/// Ends every error of a restore of processes.
-pub(crate) const FILES_ONLY_OFFER: &str =
-    "; `tidepool restore --files-only` brings the files back without them";
+/// Reports a fault of the host: it has asked a back end for a step that `abilities.rs` rules out.
+pub(crate) fn describe_missing_step(step: &str) -> HostError {
+    HostError::failed(format!("this back end has no step {step}"))
+}
 
 /// Adds the way out to an error that concerns only the processes of a checkpoint.
-pub(crate) fn offer_files_only(e: HostError) -> HostError {
-    let is_lasting = matches!(e.kind, ErrorKind::Failed | ErrorKind::Corruption);
-    HostError {
-        message: format!("{}{FILES_ONLY_OFFER}", e.message),
-        concerns_processes: e.concerns_processes || is_lasting,
-        ..e
-    }
+pub(crate) fn offer_files_only(mut e: HostError) -> HostError {
+    e.concerns_processes |= matches!(e.kind, ErrorKind::Failed | ErrorKind::Corruption);
+    e.advise("`tidepool restore --files-only` brings the files back without them")
 }
 
 pub(crate) fn offer_salvage(mut e: HostError) -> HostError {

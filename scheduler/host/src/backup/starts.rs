@@ -89,7 +89,8 @@ async fn start_sandbox(
     if pauses && let Some(stored) = host.store.client.sandbox(sandbox.id).await? {
         let since_ms = Some(now_ms());
         known
-            .write_pause(&host.store, stored.epoch, since_ms)
+            .in_store(&host.store)
+            .write_pause(stored.epoch, since_ms)
             .await?;
     }
     let Some(membership) = host.membership.as_deref() else {

@@ -13,6 +13,7 @@ use tidepool_scheduler_core::engine::Urgency;
 use tokio::runtime::Handle;
 
 use super::cache::{Cache, Entry, describe_interruption};
+use crate::backend::abilities::Ability;
 use crate::engine::Priority;
 use crate::error::{HostError, Result};
 use crate::host::Host;
@@ -101,10 +102,7 @@ impl BuildStore for HostBuildStore<'_> {
             let absent = || HostError::not_found(format!("{name} has no checkpoint"));
             let (id, manifest, _) = head.ok_or_else(absent)?;
             let spec = self.host.store.open_spec(&manifest)?;
-            if spec.group.is_some() {
-                let text = format!("{name} is a group, and so cannot be the base of an image");
-                return Err(HostError::invalid(text));
-            }
+            Ability::BaseOfImage.require(name, &spec)?;
             Ok(Checkpoint {
                 sandbox,
                 id,

@@ -152,7 +152,7 @@ async fn restore_assigned(
         fetched_bytes: restored.fetched_bytes,
     };
     events.note_success(&arrival, &restored);
-    sandbox.set_arrival(arrival);
+    sandbox.notices.lock().arrival = Some(arrival);
     tracing::info!(
     sandbox = %sandbox.record.name, turn = %restored.turn, took_ms = restored.duration_ms,
     reason = assignment.reason, "restored a sandbox that was given to this host"

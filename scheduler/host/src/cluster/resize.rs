@@ -20,9 +20,9 @@ pub(crate) async fn resize_or_move(
     request: ResizeSandbox,
 ) -> Result<SandboxInfo> {
     let _awake = sandbox.sleep.begin_use().await;
-    sandbox.load_record(&host.store).await?;
+    sandbox.in_store(&host.store).load_record().await?;
     let (old, new) = (sandbox.info().limits, plan_limits(host, sandbox, request)?);
-    let hosts = list_hosts(host).await?;
+    let hosts = list_hosts(host, sandbox).await?;
     if new.disk_bytes > old.disk_bytes {
         check_no_input(sandbox)?;
     }
@@ -56,18 +56,19 @@ pub(crate) async fn resize_or_move(
 }
 
 /// Lists the hosts of the cluster. Fails if one of them would restore the old limits.
-async fn list_hosts(host: &Host) -> Result<Vec<HostRecord>> {
+async fn list_hosts(host: &Host, sandbox: &Sandbox) -> Result<Vec<HostRecord>> {
     if host.membership.is_none() {
         return Ok(Vec::new());
     }
     let mut hosts = host.store.client.hosts().await?;
     hosts.retain(|other| other.state != HostState::Removed.code());
-    let needed = [needs::RESIZE.to_owned()];
+    let feature =
+        (sandbox.record.spec.group.as_ref()).map_or(needs::RESIZE, |_| needs::GROUP_RESIZE);
+    let needed = [feature.to_owned()];
     if let Some(old) = hosts.iter().find(|other| !other.meets(&needed)) {
         return Err(HostError::conflict(format!(
-            "host {} would undo a resize, since it lacks the feature {}; upgrade or remove it",
-            old.name,
-            needs::RESIZE
+            "host {} would undo a resize, since it lacks the feature {feature}; upgrade or remove it",
+            old.name
         )));
     }
     Ok(hosts)

@@ -11,7 +11,7 @@ use tidepool_proto::hosts::{Host as HostRecord, HostState};
 use tidepool_proto::image_keys::derive_image_key;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::placement::{Demand, Placement};
-use tidepool_proto::{CheckpointId, ErrorKind, ErrorReason};
+use tidepool_proto::{CheckpointId, ErrorKind, ErrorReason, RefusalReason};
 
 use crate::cluster::fleet::find_host_record;
 use crate::error::{HostError, Result};
@@ -134,7 +134,7 @@ impl<'a> Search<'a> {
                 ..describe_fork(host, parent, &manifest, &request.name)
             }))
         });
-        if parent.lifetime().is_some() || !parent.record.labels.is_empty() {
+        if parent.settings.lifetime().is_some() || !parent.record.labels.is_empty() {
             avoid_older_hosts(&mut way);
         }
         Ok(Self::new(host, way))
@@ -261,6 +261,11 @@ async fn describe_creation(host: &Host, request: &CreateSandbox) -> Result<Way> 
     }
     if request.group.is_some() {
         demand.needs.push(tidepool_proto::needs::GROUPS.into());
+        if request.has_volumes() {
+            demand
+                .needs
+                .push(tidepool_proto::needs::GROUP_VOLUMES.into());
+        }
     }
     if request.isolation.is_none() {
         // The sandbox must not get a weaker isolation than this host would give it.
@@ -321,9 +326,7 @@ pub(crate) async fn find_other_host(
     request: &RestoreRequest,
     refusal: &HostError,
 ) -> Option<Placement> {
-    // The store gives its refusal of a claim no reason.
-    let is_closed =
-        refusal.kind == ErrorKind::Conflict && refusal.message.ends_with("takes no sandboxes");
+    let is_closed = refusal.refusal == Some(RefusalReason::HostClosed);
     if !is_closed && refusal.reason != Some(ErrorReason::NoRoom) {
         return None;
     }

@@ -1,5 +1,5 @@
-//! A container or a group whose start has stopped halfway: it is restored and frozen, and lacks
-//! only its identity. See `docs/design/102-ready-instances.md`.
+//! A sandbox whose start has stopped halfway: its members are restored and frozen, and lack only
+//! their identity. See `docs/design/102-ready-instances.md`.
 
 use std::sync::Arc;
 
@@ -11,11 +11,9 @@ use tidepool_runtime::SandboxName;
 
 use crate::backend::{Backend, Launch, RestoredAhead, Staged, Started};
 use crate::container::ContainerBackend;
-use crate::container::group::images::GroupImages;
-use crate::container::group::start::GroupStarter;
 use crate::container::host::ContainerHost;
 use crate::container::memory::staged_images::FILL_AFTER;
-use crate::container::observed::ObservedContainer;
+use crate::container::observed::ObservedSandbox;
 use crate::container::staging::StagedFiles;
 use crate::container::start::Starter;
 use crate::disks::failures::probe_disk;
@@ -32,9 +30,8 @@ pub(super) struct ContainerAhead {
     dir: SandboxDir,
     files: StagedFiles,
     has_processes: bool,
-    group_images: Option<GroupImages>,
     /// The containers, until the start takes them.
-    members: Mutex<Vec<ObservedContainer>>,
+    observed: Mutex<Option<ObservedSandbox>>,
     /// The pids of each container right after its restore.
     processes: Vec<(SandboxName, Vec<i32>)>,
     /// No sandbox keeps these images from their eviction yet.
@@ -60,19 +57,14 @@ impl ContainerAhead {
             is_new_fork: true,
             ..*launch
         };
-        let members = match GroupStarter::new(host, launch) {
-            Some(group) => Box::pin(group.begin_staged(&staged, report)).await?,
-            None => vec![
-                Starter::new(host, launch)
-                    .begin_staged(&staged, report)
-                    .await?,
-            ],
-        };
+        let starter = Starter::new(host, launch);
+        let observed = Box::pin(starter.begin_staged(&staged, report)).await?;
         if manifest.processes.is_none() {
             host.runtime.pause(&launch.name).await?;
         }
         let mut processes = Vec::new();
-        for ObservedContainer { name, .. } in &members {
+        for member in &observed.members {
+            let name = &member.name;
             processes.push((name.clone(), host.runtime.list_frozen_processes(name)?));
         }
         Ok(Self {
@@ -82,20 +74,19 @@ impl ContainerAhead {
             dir: launch.dir.clone(),
             files: staged.files,
             has_processes: manifest.processes.is_some(),
-            group_images: staged.group.map(|group| group.images),
-            members: members.into(),
+            observed: Some(observed).into(),
             processes,
             _images: images,
         })
     }
 
-    fn move_members(&self, members: &mut [ObservedContainer], to: &SandboxDir) -> Result<()> {
+    fn move_members(&self, observed: &mut ObservedSandbox, to: &SandboxDir) -> Result<()> {
         let (from, resources) = (&self.dir.0, self.host.runtime.resources());
         std::fs::rename(from, &to.0).context(format!("moving {}", from.display()))?;
-        for member in members {
+        for member in &observed.members {
             resources.note_moved_layers(&member.name, from, &to.0)?;
-            member.dir = to.clone();
         }
+        observed.files.dir = to.clone();
         Ok(())
     }
 
@@ -148,7 +139,7 @@ impl Staged for ContainerAhead {
         report: &Reporter,
     ) -> Result<Box<dyn Staged>> {
         let (backend, mounts) = (ContainerBackend(self.host.clone()), self.dir.hold_mounts());
-        self.members.lock().clear();
+        *self.observed.lock() = None;
         backend.release(&self.name).await;
         self.host.runtime.destroy(&self.name).await?;
         self.dir.discard_held(&self.host.disks.trash, mounts)?;
@@ -157,13 +148,14 @@ impl Staged for ContainerAhead {
 
     #[tracing::instrument(name = "claim", level = "debug", skip_all)]
     async fn start(&self, launch: &Launch<'_>, _report: &Reporter) -> Result<Started> {
-        let (host, mut members) = (&self.host, std::mem::take(&mut *self.members.lock()));
-        if launch.name != self.name || members.is_empty() {
+        let host = &self.host;
+        let observed = self.observed.lock().take();
+        let Some(mut observed) = observed.filter(|_| launch.name == self.name) else {
             let text = format!("instance {} cannot start as {}", self.name, launch.name);
             return Err(HostError::failed(text));
-        }
+        };
         if launch.dir.0 != self.dir.0 {
-            self.move_members(&mut members, launch.dir)?;
+            self.move_members(&mut observed, launch.dir)?;
         }
         (host.disks.computed.recent).note(launch.id, self.files.index.clone());
         if !self.has_processes {
@@ -173,11 +165,7 @@ impl Staged for ContainerAhead {
                 host.runtime.fill_memory_after(name, FILL_AFTER).await?;
             }
         }
-        if let Some(group) = GroupStarter::new(host, launch) {
-            let images = self.group_images.clone();
-            return Box::pin(group.finish_staged(members, &self.files, images)).await;
-        }
-        let (starter, running) = (Starter::new(host, launch), members.remove(0));
-        (starter.finish_staged(running, &self.files, self.has_processes)).await
+        let starter = Starter::new(host, launch);
+        (starter.finish_staged(observed, &self.files, self.has_processes)).await
     }
 }

@@ -7,15 +7,15 @@
 
 use std::time::{Duration, Instant};
 
-use tidepool_inspector::observation::Observation;
 use tidepool_proto::manifest::ProcessImage;
-use tidepool_scheduler_core::capture_policy::{LiveState, ProcessPlan};
+use tidepool_scheduler_core::capture_policy::ProcessPlan;
 
 use crate::backend::capturer::UntouchedServers;
-use crate::container::files::{CaptureContext, CapturedFiles, UnfrozenFiles};
-use crate::container::frozen::Settling;
-use crate::container::observe::summarize_effects;
-use crate::container::observed::WatchedDump;
+use crate::container::files::CapturedFiles;
+use crate::container::group::images::GroupImages;
+use crate::container::member::WatchedDump;
+use crate::container::member::dump::Settling;
+use crate::container::observed::{CaptureContext, Look, Work};
 use crate::container::untouched::Keeping;
 use crate::error::Result;
 
@@ -26,6 +26,8 @@ pub(crate) struct ContainerCapture {
     /// The process image of the new checkpoint: a new one, or that of the previous checkpoint.
     /// `None` if the checkpoint holds files only.
     pub(crate) processes: Option<ProcessImage>,
+    /// The parts of a group's new process image.
+    pub(crate) group_images: Option<GroupImages>,
     /// Why the checkpoint has no image of the processes that live.
     pub(crate) lacks_processes: Option<String>,
     /// The process image is a new one.
@@ -35,9 +37,9 @@ pub(crate) struct ContainerCapture {
     /// The time of the process image, if untouched servers have run since.
     pub(crate) kept_dump_at: Option<Instant>,
     /// The observation at the instant of the capture.
-    pub(crate) observation: Observation,
-    /// Waits until all threads rest after the thaw. `None` if this capture thawed nothing.
-    pub(crate) settling: Option<Settling>,
+    pub(crate) look: Look,
+    /// One for each member, if this capture has thawed them.
+    pub(crate) settlings: Vec<Settling>,
     pub(crate) frozen_for: Duration,
     /// When the state was captured, and the sandbox ran on.
     pub(crate) captured_at: Instant,
@@ -48,111 +50,137 @@ pub(crate) struct ContainerCapture {
 impl CaptureContext<'_> {
     /// Captures what the observed effects ask for.
     #[tracing::instrument(level = "debug", skip_all)]
-    pub(crate) async fn capture(&self, observation: Observation) -> Result<ContainerCapture> {
-        let (turn, previous) = (self.request.turn, self.request.previous);
-        let mut plan = turn.decide(summarize_effects(&observation, self.running, self.request));
-        let live = LiveState {
-            has_processes: observation.processes.alive > 0 || turn.has_open_jobs(),
-            has_kernel_state: false,
-        };
-        let is_dropped = plan.apply_demand(self.request.processes, live);
-        let lacks_processes = self.request.processes.explain_loss(live).map(String::from);
-        let (needs_files, mut process_plan) = (plan.verdict.files(), plan.processes);
-        let (mut files, mut reasons, mut kept_dump_at) = (None, Vec::new(), None);
-        if process_plan == ProcessPlan::Dump && self.request.untouched == UntouchedServers::Keep {
-            match self.try_to_keep_dump(&observation, needs_files).await? {
+    pub(crate) async fn capture(&self, look: Look, mut work: Work) -> Result<ContainerCapture> {
+        let mut files = None;
+        let mut kept_dump_at = None;
+        let has_due = !work.list_due().is_empty();
+        if has_due && self.request.untouched == UntouchedServers::Keep {
+            let keeping = self.try_to_keep_dump(&look, work.reads_files).await?;
+            let only = &mut work.members[0];
+            match keeping {
                 Keeping::Kept {
                     files: read,
                     dumped_at,
                 } => {
-                    (files, kept_dump_at) = (read.map(|read| *read), Some(dumped_at));
-                    (process_plan, plan.reasons) = (ProcessPlan::Keep, Vec::new());
+                    files = read.map(|read| *read);
+                    kept_dump_at = Some(dumped_at);
+                    only.plan.processes = ProcessPlan::Keep;
+                    only.plan.reasons.clear();
                 }
-                Keeping::Refused(why) => reasons.push(format!("servers: {why}")),
+                Keeping::Refused(why) => only.findings.push(format!("servers: {why}")),
             }
-        } else if !is_dropped && needs_files && process_plan != ProcessPlan::Dump {
-            match self.read_unfrozen(&observation).await? {
-                UnfrozenFiles::Consistent(read) => files = Some(*read),
-                UnfrozenFiles::Held => {
-                    reasons.push("a living process may hold a file that changed".into());
-                    process_plan = ProcessPlan::Dump;
-                }
-                UnfrozenFiles::Disturbed => {
-                    reasons.push("the sandbox changed while its files were read".into());
-                    if observation.processes.alive > 0 {
-                        process_plan = ProcessPlan::Dump;
-                    }
-                }
-            }
+        } else if !has_due && !work.is_dropped && work.reads_files {
+            files = self.read_unfrozen(&look, &mut work).await?;
         }
-        if !observation.is_partial {
-            reasons.extend(plan.reasons);
-        }
-        let kept_image = match process_plan {
-            ProcessPlan::Drop => None,
-            _ => previous.and_then(|(_, m)| m.processes.clone()),
-        };
-        let needs_dump = process_plan == ProcessPlan::Dump;
-        let is_complete = !needs_dump && (files.is_some() || !needs_files);
+        let drops = work
+            .members
+            .iter()
+            .any(|own| own.plan.processes == ProcessPlan::Drop);
         let unfrozen = ContainerCapture {
             files,
-            processes: kept_image,
-            lacks_processes,
+            processes: self.find_last_image().filter(|_| !drops).cloned(),
+            group_images: None,
+            lacks_processes: work.loss.map(String::from),
             dumped: false,
             watched_dump: None,
             kept_dump_at,
-            observation,
-            settling: None,
+            look,
+            settlings: Vec::new(),
             frozen_for: Duration::ZERO,
             captured_at: Instant::now(),
-            reasons,
+            reasons: self.list_reasons(&work),
         };
-        if is_complete {
-            turn.end_capture();
+        if work.list_due().is_empty() && (unfrozen.files.is_some() || !work.reads_files) {
+            self.request.turn.end_capture();
             return Ok(unfrozen);
         }
-        self.complete_frozen(unfrozen, needs_dump).await
+        self.complete_frozen(unfrozen, work).await
     }
 
-    /// Captures the files, and the processes if they need a dump, in one frozen instant.
+    /// Reads the files while the sandbox runs. Returns nothing if that takes a freeze after all.
+    async fn read_unfrozen(&self, look: &Look, work: &mut Work) -> Result<Option<CapturedFiles>> {
+        const DISTURBED: &str = "the sandbox changed while its files were read";
+        let files = self.capture_files(&look.files).await?;
+        if let Some(files) = &files {
+            self.add_holders(work, look, files).await;
+        }
+        // This check comes last, so that it covers both the files and the lists of held files.
+        let mut is_consistent = true;
+        for (position, member) in self.sandbox.members.iter().enumerate() {
+            let seen = &look.members[position];
+            if files.is_none() || !member.is_quiet_since(seen).await? {
+                is_consistent = false;
+                match seen.processes.alive {
+                    0 => work.members[position].findings.push(DISTURBED.into()),
+                    _ => work.make_due(position, DISTURBED),
+                }
+            }
+        }
+        Ok(files.filter(|_| is_consistent && work.list_due().is_empty()))
+    }
+
+    /// Captures the files, and the members that need a dump, in one frozen instant.
     async fn complete_frozen(
         &self,
-        mut unfrozen: ContainerCapture,
-        needs_dump: bool,
+        unfrozen: ContainerCapture,
+        mut work: Work,
     ) -> Result<ContainerCapture> {
-        let (turn, previous) = (self.request.turn, self.request.previous);
-        let committed = previous.and_then(|(_, m)| Some(m.processes.as_ref()?.tree));
-        (self.running.pages.lock()).begin_dump(committed, &self.host.memory.restored_packs);
-        let frozen = self
-            .capture_frozen(&unfrozen.observation, needs_dump)
-            .await?;
-        turn.end_capture();
+        let frozen = self.capture_frozen(&unfrozen.look, &mut work).await?;
+        self.request.turn.end_capture();
         let captured_at = Instant::now();
-        if unfrozen.observation.is_partial {
-            // The freeze has woken every process, so only the first observation knows which ran.
-            let mut effects = summarize_effects(&unfrozen.observation, self.running, self.request);
-            let whole = summarize_effects(&frozen.observation, self.running, self.request);
-            (effects.tmpfs, effects.held) = (whole.tmpfs, whole.held);
-            unfrozen.reasons.extend(turn.decide(effects).reasons);
+        for (position, own) in work.members.iter_mut().enumerate() {
+            if unfrozen.look.members[position].is_partial {
+                // The freeze has woken every process, so only the first look knows which ran.
+                let mut effects = self.summarize_effects(&unfrozen.look, position);
+                let whole = self.summarize_effects(&frozen.look, position);
+                (effects.tmpfs, effects.held) = (whole.tmpfs, whole.held);
+                own.plan.reasons = self.decide(position, effects).reasons;
+            }
         }
-        // The freeze is over: the upload delays no process.
-        let processes = match frozen.dump {
-            Some(dump) => Some(self.upload_process_image(dump).await?.0),
-            // The last image does not fit the files any more if a new one was needed.
-            None => unfrozen.processes.filter(|_| !needs_dump),
-        };
-        Ok(ContainerCapture {
+        let mut capture = ContainerCapture {
             files: Some(frozen.files),
-            dumped: needs_dump && processes.is_some(),
             watched_dump: frozen.watched_dump,
             kept_dump_at: None,
-            processes,
-            lacks_processes: unfrozen.lacks_processes.or(frozen.dump_failure),
-            observation: frozen.observation,
-            settling: frozen.settling,
+            look: frozen.look,
+            settlings: frozen.settlings,
             frozen_for: frozen.duration,
             captured_at,
-            reasons: unfrozen.reasons,
-        })
+            reasons: self.list_reasons(&work),
+            ..unfrozen
+        };
+        match frozen.dump {
+            // The freeze is over: the upload delays no process.
+            Some(Ok(dump)) => {
+                let (whole, parts) = self.upload_images(dump).await?;
+                capture.processes = Some(whole);
+                capture.group_images = parts;
+                capture.dumped = true;
+            }
+            // The last image does not fit the files any more.
+            Some(Err(why)) => {
+                capture.processes = None;
+                capture.lacks_processes.get_or_insert(why);
+            }
+            None => {}
+        }
+        Ok(capture)
+    }
+
+    /// A group names only the reasons of the services that it dumps.
+    fn list_reasons(&self, work: &Work) -> Vec<String> {
+        let layout = &self.sandbox.layout;
+        let due = work.list_due();
+        let services = Vec::from_iter(due.iter().filter_map(|at| layout.name_service(*at)));
+        let mut lines = Vec::new();
+        if !services.is_empty() {
+            lines.push(format!("services to dump: {}", services.join(", ")));
+        }
+        for (position, own) in work.members.iter().enumerate() {
+            if layout.group.is_none() || due.contains(&position) {
+                let reasons = own.findings.iter().chain(&own.plan.reasons);
+                lines.extend(reasons.map(|line| layout.label_line(position, line.clone())));
+            }
+        }
+        lines
     }
 }

@@ -1,5 +1,5 @@
-//! The [`Capturer`] of a container. It runs the steps in `observe.rs`, `capture.rs` and
-//! `remember.rs`, and words their findings for the turn's record.
+//! The [`Capturer`] of a sandbox's containers. It observes them, lets `capture.rs` save what has
+//! changed, words the findings for the turn's record, and keeps them for the next turn.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -8,99 +8,123 @@ use std::time::Instant;
 use async_trait::async_trait;
 use tidepool_basics::tasks;
 use tidepool_fs::{NullSink, TreeIndex};
-use tidepool_inspector::TaskInfo;
+use tidepool_inspector::FileEffects;
 use tidepool_inspector::observation::Baseline;
-use tidepool_proto::ChunkName;
 use tidepool_proto::turn::Evidence;
+use tidepool_proto::{ChunkName, SandboxId};
+use tidepool_scheduler_core::groups::networks::ends_inside;
 
 use crate::backend::capturer::{Capture, CaptureRequest, Capturer, FileSummary, ProcessActivity};
 use crate::container::capture::ContainerCapture;
-use crate::container::files::{CaptureContext, UpperReader};
-use crate::container::host::ContainerHost;
-use crate::container::observe::{observe_needed_parts, take_file_effects};
-use crate::container::observed::ObservedContainer;
+use crate::container::files::{UpperReader, describe_outside_writer};
+use crate::container::observed::{CaptureContext, ObservedSandbox};
 use crate::error::{HostError, Result};
+use crate::images::joined::join_images;
 
 pub(super) struct ContainerCapturer {
-    host: Arc<ContainerHost>,
-    pub(super) running: ObservedContainer,
+    id: SandboxId,
+    sandbox: ObservedSandbox,
     /// The capture that awaits its commit, and the index on which it was built.
-    pub(super) pending: Option<(ContainerCapture, Option<Arc<TreeIndex>>)>,
+    pending: Option<(ContainerCapture, Option<Arc<TreeIndex>>)>,
 }
 
 impl ContainerCapturer {
-    pub(super) fn new(host: Arc<ContainerHost>, running: ObservedContainer) -> Self {
+    pub(super) fn new(id: SandboxId, sandbox: ObservedSandbox) -> Self {
+        let pending = None;
         Self {
-            host,
-            running,
-            pending: None,
-        }
-    }
-
-    /// Checks that the disk works, and needs no chunk that the pending capture gives up.
-    async fn secure_disk(&self) -> Result<()> {
-        let Some(disk) = self.running.disk.clone() else {
-            return Ok(());
-        };
-        let files = self
-            .pending
-            .as_ref()
-            .and_then(|(capture, _)| capture.files.as_ref());
-        let after = files.map(|files| files.captured.index.clone());
-        let before = self.running.committed_index.clone();
-        let supplier = self.host.disks.computed.supplier.clone();
-        let secure = move || {
-            disk.probe("the sandbox")?;
-            match (&disk.served, after) {
-                (Some(served), Some(after)) => {
-                    supplier.fetch_dropped(served, before.as_deref(), &after)
-                }
-                _ => Ok(()),
-            }
-        };
-        tasks::spawn_blocking(secure).await?
-    }
-
-    /// Returns whether the inspector has seen a change of a file since the last turn.
-    pub(super) async fn has_dirtied_files(&self) -> bool {
-        let (inspector, running) = (self.host.inspector.clone(), &self.running);
-        let (slot, mark) = (running.observed.slot, running.mark);
-        let before = running.baseline.tasks.clone().unwrap_or_default();
-        let read = tasks::spawn_blocking(move || inspector.activity_since(slot, &mark, &before));
-        !matches!(read.await, Ok(Ok(activity)) if !activity.dirtied)
-    }
-
-    /// Returns the failure of the disk in place of an error that it may have caused.
-    pub(super) async fn blame_disk(&self, error: HostError) -> HostError {
-        let Some(disk) = self.running.disk.clone() else {
-            return error;
-        };
-        match tasks::spawn_blocking(move || disk.probe("the sandbox")).await {
-            Ok(Err(failure)) => failure.with_source(error),
-            _ => error,
+            id,
+            sandbox,
+            pending,
         }
     }
 
     async fn observe_and_capture(&mut self, request: &CaptureRequest<'_>) -> Result<Capture> {
-        let (host, running) = (&*self.host, &mut self.running);
+        let sandbox = &mut self.sandbox;
+        let previous = request.previous.and_then(|(_, m)| m.processes.as_ref());
+        (sandbox.group_images).take_if(|images| Some(&images.whole) != previous);
+        if let (Some(plan), None) = (&sandbox.layout.group, request.previous) {
+            join_images(&sandbox.host.store, plan, request.upload.sink()).await?;
+        }
         // Put back only after the commit: if anything fails before, the next turn reads all files.
-        let index = running.index.take();
-        let dumps_if_ran = running.dumps_if_ran(request);
-        let mut observation = observe_needed_parts(host, running, dumps_if_ran).await?;
-        observation.files = running.add_early_changes(observation.files).await;
+        let mut index = sandbox.files.index.take();
+        let mut look = sandbox.observe(&|own| own.dumps_if_ran(request)).await?;
+        sandbox.files.add_early_changes(&mut look.files).await;
         let observed_at = Instant::now();
-        let index = running.choose_index(index, request, &mut observation);
-        let index = index.await?;
+        if index.is_none() {
+            let reason = "the last look at the files is not known".into();
+            look.files = FileEffects::Everything { reason };
+        }
+        let work = CaptureContext {
+            sandbox,
+            request,
+            last_index: None,
+        }
+        .plan_work(&look);
+        if let Some(last) = index.take_if(|_| work.reads_files || !work.list_due().is_empty()) {
+            index = (sandbox
+                .files
+                .secure_index(last, request.upload, &mut look.files))
+            .await?;
+        }
         let context = CaptureContext {
-            host,
-            running,
+            sandbox,
             request,
             last_index: index.as_ref(),
         };
-        let capture = context.capture(observation).await?;
-        let summary = summarize_capture(&capture, observed_at);
+        // The files to read may have become more.
+        let work = context.plan_work(&look);
+        let capture = context.capture(look, work).await?;
+        let summary = self.summarize(&capture, observed_at);
         self.pending = Some((capture, index));
         Ok(summary)
+    }
+
+    fn summarize(&self, capture: &ContainerCapture, observed_at: Instant) -> Capture {
+        let layout = &self.sandbox.layout;
+        let mut reasons = capture.reasons.clone();
+        let mut happened = Vec::new();
+        let mut not_covered = Vec::new();
+        for (position, seen) in capture.look.members.iter().enumerate() {
+            let label = |line: &String| layout.label_line(position, line.clone());
+            let differs = seen.differs.as_deref().unwrap_or_default();
+            reasons.extend(seen.memory.unsure.iter().map(label));
+            happened.extend(seen.happened.iter().chain(differs).map(label));
+            for connection in &seen.around.outside {
+                if !(layout.group.iter()).any(|plan| ends_inside(&plan.group, connection)) {
+                    not_covered.push(label(&format!(
+                        "connection {connection}: closed by a restore"
+                    )));
+                }
+            }
+            // A restore makes the network anew, and mounts too if it restores no processes.
+            let lost = differs
+                .iter()
+                .filter(|d| d.starts_with("network ") || d.starts_with("mount "));
+            not_covered.extend(lost.map(|d| label(&format!("{d}: made inside"))));
+        }
+        if let Some(at) = capture.kept_dump_at {
+            happened = vec![Evidence::describe_kept_dump(at.elapsed())];
+        }
+        Capture {
+            files: capture.files.as_ref().map(|files| FileSummary {
+                tree: files.captured.tree,
+                bytes: files.captured.bytes,
+                read_bytes: files.captured.read_bytes,
+                changes: files.changes.clone(),
+                ignorable: files.ignorable.clone(),
+            }),
+            processes: capture.processes.clone(),
+            lacks_processes: capture.lacks_processes.clone(),
+            dumped: capture.dumped,
+            kept_dump_at: capture.kept_dump_at,
+            observed_at,
+            captured_at: capture.captured_at,
+            frozen_for: capture.frozen_for,
+            reasons,
+            happened,
+            not_covered,
+            beside_tree: Vec::new(),
+        }
     }
 }
 
@@ -108,117 +132,115 @@ impl ContainerCapturer {
 impl Capturer for ContainerCapturer {
     async fn capture(&mut self, request: &CaptureRequest<'_>) -> Result<Capture> {
         match self.observe_and_capture(request).await {
-            Err(e) => Err(self.blame_disk(e).await),
+            Err(e) => Err(self.sandbox.files.blame_disk(e).await),
             captured => captured,
         }
     }
 
     async fn allow_commit(&self, capture: &Capture) -> Result<()> {
-        self.secure_disk().await?;
-        let (servers, name) = (&self.host.memory.page_servers, &self.running.name);
-        let has_processes = capture.processes.is_some();
-        servers.allow_commit(name, has_processes).await
+        let ObservedSandbox {
+            host,
+            files,
+            members,
+            ..
+        } = &self.sandbox;
+        let read = (self.pending.as_ref()).and_then(|(pending, _)| pending.files.as_ref());
+        (files.secure_disk(host, read.map(|read| read.captured.index.clone()))).await?;
+        for member in members {
+            let has_processes = capture.processes.is_some();
+            (host
+                .memory
+                .page_servers
+                .allow_commit(&member.name, has_processes))
+            .await?;
+        }
+        Ok(())
     }
 
     async fn remember(&mut self, ignored_chunks: Option<HashSet<ChunkName>>) -> Result<()> {
-        let Some((capture, index)) = self.pending.take() else {
+        let Some((mut capture, index)) = self.pending.take() else {
             return Err(HostError::failed("a committed turn has no capture"));
         };
-        self.running
-            .remember(capture, index, ignored_chunks)
-            .await?;
-        if let Some(index) = self.running.committed_index.clone() {
-            self.host.disks.computed.recent.note(self.running.id, index);
+        let sandbox = &mut self.sandbox;
+        match capture.files {
+            Some(files) => (sandbox.files).remember(files, capture.look.files, ignored_chunks),
+            None => sandbox.files.index = index,
+        }
+        if let Some(index) = sandbox.files.committed_index.clone() {
+            sandbox.host.disks.computed.recent.note(self.id, index);
+        }
+        if capture.dumped {
+            sandbox.group_images = capture.group_images;
+        }
+        let mut settlings = capture.settlings.into_iter();
+        for (member, seen) in sandbox.members.iter_mut().zip(capture.look.members) {
+            member.mark = seen.mark;
+            if capture.kept_dump_at.is_some() {
+                // The old baseline stays, so the servers count as changed until their next dump.
+                continue;
+            }
+            if capture.dumped || capture.processes.is_none() {
+                member.watched_dump = capture.watched_dump.take();
+            }
+            member.baseline = Baseline {
+                tasks: match settlings.next() {
+                    // `None` if a thread may have run since the thaw: processes count as changed.
+                    Some(settling) => settling.await?,
+                    None => Some(seen.tasks),
+                },
+                memory: Some(seen.memory),
+                ipc: seen.ipc,
+                around: Some(seen.around),
+            };
         }
         Ok(())
     }
 
     fn forget(&mut self) {
         self.pending = None;
-        self.running.index = None;
-        self.running.committed_index = None;
-        self.running.ignored = None;
-        self.running.baseline = Baseline::default();
-        self.running.watched_dump = None;
+        self.sandbox.files.forget();
+        for member in &mut self.sandbox.members {
+            member.baseline = Baseline::default();
+            member.watched_dump = None;
+        }
     }
 
     fn knows_files(&self) -> bool {
-        let disk = self.running.disk.as_ref();
-        self.running.index.is_some() && disk.is_none_or(|disk| disk.find_failure().is_none())
+        self.sandbox.files.index.is_some() && !self.sandbox.files.has_failed()
     }
 
     async fn read_activity(&self, is_exempt: &(dyn Fn(u32) -> bool + Sync)) -> ProcessActivity {
-        let running = &self.running;
-        let (inspector, slot) = (self.host.inspector.clone(), running.observed.slot);
-        let Ok(Ok(now)) = tasks::spawn_blocking(move || inspector.tasks(slot)).await else {
-            return ProcessActivity::MayHaveRun;
-        };
-        let counts = |task: &TaskInfo| task.tgid != running.init_pid && !is_exempt(task.ns_tgid);
-        match &running.baseline.tasks {
-            Some(before) if !now.ran_since(before).iter().any(|r| counts(&r.task)) => {
-                ProcessActivity::Rested
+        let default = self.sandbox.layout.find_default();
+        let mut all = ProcessActivity::Rested;
+        for (position, member) in self.sandbox.members.iter().enumerate() {
+            // Each member has pids of its own.
+            let is_exempt = |pid| position == default && is_exempt(pid);
+            match member.read_process_activity(&is_exempt).await {
+                ProcessActivity::MayHaveRun => return ProcessActivity::MayHaveRun,
+                ProcessActivity::NoneLeft => all = ProcessActivity::NoneLeft,
+                ProcessActivity::Rested => {}
             }
-            None if !now.tasks.iter().any(counts) => ProcessActivity::NoneLeft,
-            _ => ProcessActivity::MayHaveRun,
         }
+        all
     }
 
     async fn may_have_new_files(&self) -> bool {
-        let running = &self.running;
-        if running.index.is_none() || running.ignored.is_some() {
-            return true;
+        let files = &self.sandbox.files;
+        let mut may_differ = files.index.is_none() || files.has_ignored_changes();
+        for member in &self.sandbox.members {
+            may_differ = may_differ || member.has_dirtied_files().await;
         }
-        self.has_dirtied_files().await
+        may_differ
     }
 
     async fn read_files(&mut self) -> Result<TreeIndex> {
+        let sandbox = &mut self.sandbox;
         // The inspector ignores the daemon's writes, which may follow. So the index stays away.
-        let index = self.running.index.take();
-        let effects = take_file_effects(&self.host, &self.running).await?;
-        let effects = self.running.add_early_changes(effects).await;
-        let mut reader = UpperReader::new(&self.host, &self.running, index);
-        let read = move || reader.read_upper(&effects, &mut NullSink);
-        let read = tasks::spawn_blocking(read).await??;
-        read.map(|read| read.index).ok_or_else(|| {
-            HostError::failed(
-                "files changed while the sandbox was frozen: something outside writes to them",
-            )
-        })
-    }
-}
-
-pub(super) fn summarize_capture(capture: &ContainerCapture, observed_at: Instant) -> Capture {
-    let observation = &capture.observation;
-    let differs = observation.differs.as_deref().unwrap_or_default();
-    let outside = observation.around.outside.iter();
-    let closed = outside.map(|c| format!("connection {c}: closed by a restore"));
-    // A restore makes the network anew, and mounts too if it restores no processes.
-    let lost = differs
-        .iter()
-        .filter(|d| d.starts_with("network ") || d.starts_with("mount "))
-        .map(|d| format!("{d}: made inside"));
-    let happened = match capture.kept_dump_at {
-        Some(at) => vec![Evidence::describe_kept_dump(at.elapsed())],
-        None => [&observation.happened[..], differs].concat(),
-    };
-    Capture {
-        files: capture.files.as_ref().map(|files| FileSummary {
-            tree: files.captured.tree,
-            bytes: files.captured.bytes,
-            read_bytes: files.captured.read_bytes,
-            changes: files.changes.clone(),
-            ignorable: files.ignorable.clone(),
-        }),
-        processes: capture.processes.clone(),
-        lacks_processes: capture.lacks_processes.clone(),
-        dumped: capture.dumped,
-        kept_dump_at: capture.kept_dump_at,
-        observed_at,
-        captured_at: capture.captured_at,
-        frozen_for: capture.frozen_for,
-        reasons: [&capture.reasons[..], observation.memory.unsure.as_slice()].concat(),
-        happened,
-        not_covered: closed.chain(lost).collect(),
-        beside_tree: Vec::new(),
+        let index = sandbox.files.index.take();
+        let mut effects = sandbox.take_file_effects().await?;
+        sandbox.files.add_early_changes(&mut effects).await;
+        let mut reader = UpperReader::new(&sandbox.host, &sandbox.files, index);
+        let read = tasks::spawn_blocking(move || reader.read_upper(&effects, &mut NullSink));
+        Ok(read.await??.ok_or_else(describe_outside_writer)?.index)
     }
 }

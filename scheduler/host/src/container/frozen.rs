@@ -1,311 +1,369 @@
 //! Capturing files and processes in one frozen instant. `capture.rs` calls this.
 //!
-//! Whatever fails in between, a sandbox that was frozen here is resumed here. It stays frozen only
-//! if files that the dump moved aside cannot get their names back. Chunking and sending the process
-//! images waits until it runs again.
+//! A member keeps its images unless it has run, its kernel state has changed, or it may hold a file
+//! that has changed. Whatever fails in between, a sandbox that was frozen here is resumed here. It
+//! stays frozen only if files that a dump moved aside cannot get their names back. Chunking and
+//! sending the process images waits until it runs again.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use tidepool_basics::tasks;
-use tidepool_fs::images::TreePart;
-use tidepool_inspector::observation::Observation;
+use futures::future::join_all;
 use tidepool_inspector::summary::merge_file_effects;
-use tidepool_inspector::{TaskTable, ThawOutcome, ThawWatch};
+use tidepool_inspector::{FileEffects, ThawWatch};
+use tidepool_proto::ErrorKind;
+use tidepool_proto::api::ChangeKind;
 use tidepool_proto::manifest::ProcessImage;
-use tidepool_proto::{ChunkName, ErrorKind};
+use tidepool_runtime::SandboxError;
 use tidepool_runtime::signs_of_life::is_killed;
-use tidepool_runtime::{Dump, Reuse, SandboxError};
-use tidepool_scheduler_core::capture_policy::ProcessDemand;
+use tidepool_scheduler_core::capture_policy::{ProcessDemand, ProcessPlan};
+use tidepool_scheduler_core::groups::volumes::VOLUMES_DIR;
 
-use crate::backend::capturer::UntouchedServers;
-use crate::container::files::{CaptureContext, CapturedFiles};
+use crate::backend::capturer::MAX_CHANGES;
+use crate::container::files::{CapturedFiles, describe_outside_writer};
+use crate::container::group::images::{GroupImages, join_dumps};
+use crate::container::layout::select_below;
+use crate::container::member::WatchedDump;
+use crate::container::member::dump::{ProcessDump, Settling};
 use crate::container::memory::dumps::DumpDir;
-use crate::container::memory::packs::PackClaim;
-use crate::container::observe::{observe_turn, take_file_effects};
-use crate::container::observed::WatchedDump;
-use crate::engine::{Slot, Stage};
-use crate::error::{Context, HostError, Obstacle, Result, chain};
-
-/// How long threads may take to stand still after a thaw. One that takes longer has work to do.
-const SETTLE_TIME: Duration = Duration::from_millis(100);
-/// The most tries to chunk process images. A try fails if the store lacks packs that they share.
-const CUT_AGAIN: usize = 3;
+use crate::container::observed::{CaptureContext, Look, ObservedSandbox, Work};
+use crate::engine::Stage;
+use crate::error::{Context, HostError, Obstacle, Result};
+use crate::state::state_dir::StagingDir;
 
 /// The result of one frozen instant.
 pub(crate) struct FrozenCapture {
     pub(crate) files: CapturedFiles,
-    pub(crate) dump: Option<ProcessDump>,
-    /// Why the dump that was asked for is missing.
-    pub(crate) dump_failure: Option<String>,
+    /// Set if members were due. It has the reason of a failure if the turn goes on with its files.
+    pub(crate) dump: Option<Result<SandboxDump, String>>,
     pub(crate) watched_dump: Option<Result<WatchedDump, String>>,
-    pub(crate) observation: Observation,
+    pub(crate) look: Look,
     pub(crate) duration: Duration,
-    /// None if the sandbox was paused before and stays so.
-    pub(crate) settling: Option<Settling>,
+    /// Empty if the sandbox was paused before and stays so.
+    pub(crate) settlings: Vec<Settling>,
 }
 
-/// CRIU's images of all processes.
-pub(crate) struct ProcessDump {
-    dir: DumpDir,
-    images: Dump,
-    /// Processes besides init.
-    alive: u64,
-    /// Keeps the packs of its page server on this host, even if the dump ends that server.
-    served: Option<Arc<PackClaim>>,
+pub(crate) struct SandboxDump {
+    /// The new images, by the positions of their members.
+    members: BTreeMap<usize, ProcessDump>,
+    /// The directory with the connections of a group.
+    shared: Option<StagingDir>,
 }
 
-/// Yields the tasks as they rest after the thaw, or None if something ran, or may have.
-pub(crate) type Settling = tasks::BlockingTask<Option<TaskTable>>;
+/// The directories for the images of members.
+#[derive(Default)]
+struct DumpDirs {
+    by_position: BTreeMap<usize, DumpDir>,
+    bytes: u64,
+}
 
 impl CaptureContext<'_> {
-    /// Freezes the sandbox, captures its files and, if asked, its processes, and lets it go on.
+    /// Freezes the sandbox, captures its files and the due members, and lets it go on.
     pub(crate) async fn capture_frozen(
         &self,
-        before: &Observation,
-        needs_dump: bool,
+        before: &Look,
+        work: &mut Work,
     ) -> Result<FrozenCapture> {
-        let (runtime, name) = (&self.host.runtime, &self.running.name);
-        // A thread that waits for a file of its image cannot be frozen.
-        let image = self.running.image;
-        self.host.images.local.wait_for_requests(image).await;
-        // Reserve memory for the dump before the freeze, because reserving may have to wait.
-        let dump_dir = match needs_dump {
-            true => {
-                self.prepare_watch().await?;
-                let (bytes, ()) =
-                    tokio::join!(runtime.estimate_images(name), runtime.prepare_dump(name));
-                let bytes = bytes?;
-                // The sandbox's memory can still grow until the freeze.
-                Some(self.host.memory.dumps.make_dir(bytes + bytes / 8).await?)
-            }
-            false => None,
+        let ObservedSandbox {
+            host,
+            claim,
+            members,
+            ..
+        } = self.sandbox;
+        for member in members {
+            // A thread that waits for a file of its image cannot be frozen.
+            host.images.local.wait_for_requests(member.image).await;
+        }
+        if !work.list_due().is_empty() {
+            self.prepare_watch().await?;
+        }
+        // Reserve memory for the dumps before the freeze, because reserving may have to wait.
+        let mut dirs = DumpDirs::default();
+        self.reserve_dirs(work, &mut dirs, false).await?;
+        let stage = match dirs.by_position.values().all(|dir| dir.is_small) {
+            true => Stage::Capture,
+            false => Stage::LargeCapture,
         };
-        let stage = match &dump_dir {
-            Some(dir) if !dir.is_small => Stage::LargeCapture,
-            _ => Stage::Capture,
-        };
-        let _slot = self.enter_stage(stage).await;
+        let _slot = (host.store.engine.enter_stage(stage, self.request.priority)).await;
         if self.request.turn.is_paused() {
-            return self.capture_while_frozen(before, dump_dir).await;
+            return self
+                .capture_while_frozen(before, Vec::new(), work, dirs)
+                .await;
         }
         // Waits for a valid lease, and keeps the lease guard from thawing the sandbox meanwhile.
         let freezer = self.request.turn.lock_freezer().await?;
+        let resting = self.watch_resting(before, work).await?;
         let since = Instant::now();
-        runtime.pause(name).await?;
-        let captured = self.capture_while_frozen(before, dump_dir).await;
-        let watch = captured.is_ok().then(|| self.watch_thaw()).flatten();
-        let resumed = runtime.resume(name).await.map_err(HostError::from);
+        host.runtime.pause(claim).await?;
+        let captured = self.capture_while_frozen(before, resting, work, dirs).await;
+        let watches = Vec::from_iter(members.iter().map(|member| member.watch_thaw()));
+        let resumed = host.runtime.resume(claim).await.map_err(HostError::from);
         let duration = since.elapsed();
         drop(freezer);
         // A sandbox that stays frozen is worse than a turn that is not committed.
         resumed.context("resuming the sandbox")?;
+        let captured = captured?;
+        let both = members.iter().zip(watches);
         Ok(FrozenCapture {
             duration,
-            settling: Some(self.begin_settling(watch)),
-            ..captured?
+            settlings: both.map(|(own, watch)| own.begin_settling(watch)).collect(),
+            ..captured
         })
     }
 
-    pub(crate) fn begin_settling(&self, watch: Option<ThawWatch>) -> Settling {
-        let init_pid = self.running.init_pid;
-        tasks::spawn_blocking(move || wait_until_settled(watch?, init_pid))
+    /// Watches the members that still rest, since the freeze will look like a run of theirs.
+    async fn watch_resting(&self, before: &Look, work: &Work) -> Result<Vec<(usize, ThawWatch)>> {
+        let mut watches = Vec::new();
+        for (position, member) in self.sandbox.members.iter().enumerate() {
+            if !work.is_dropped
+                && !work.is_due(position)
+                && let Some(watch) = member.watch_thaw()
+                && member.is_quiet_since(&before.members[position]).await?
+            {
+                watches.push((position, watch));
+            }
+        }
+        Ok(watches)
     }
 
-    pub(crate) async fn enter_stage(&self, stage: Stage) -> Slot<'_> {
-        let engine = &self.host.store.engine;
-        engine.enter_stage(stage, self.request.priority).await
+    /// Adds a directory for each due member that has none.
+    async fn reserve_dirs(&self, work: &Work, dirs: &mut DumpDirs, is_frozen: bool) -> Result<()> {
+        let mut lacking = work.list_due();
+        lacking.retain(|position| !dirs.by_position.contains_key(position));
+        let mut estimates = Vec::new();
+        for position in &lacking {
+            estimates.push(self.sandbox.members[*position].prepare_dump());
+        }
+        let sizes: Vec<u64> = join_all(estimates)
+            .await
+            .into_iter()
+            .collect::<Result<_>>()?;
+        dirs.bytes += sizes.iter().sum::<u64>();
+        // They queue together, so that two groups do not wait for each other's memory.
+        let all_bytes = (self.sandbox.members.len() > 1).then_some(dirs.bytes);
+        let mut made = Vec::new();
+        for bytes in sizes {
+            made.push((self.sandbox.host.memory.dumps).make_dir_among(bytes, all_bytes, is_frozen));
+        }
+        for (position, dir) in lacking.into_iter().zip(join_all(made).await) {
+            dirs.by_position.insert(position, dir?);
+        }
+        Ok(())
+    }
+
+    /// Observes the frozen members, and makes those due that have run since the look `before`.
+    async fn look_again(
+        &self,
+        before: &Look,
+        mut resting: Vec<(usize, ThawWatch)>,
+        work: &mut Work,
+    ) -> Result<Look> {
+        let members = &self.sandbox.members;
+        resting.retain(|(at, watch)| {
+            watch
+                .has_stood_still(members[*at].init_pid)
+                .unwrap_or(false)
+        });
+        let mut look = self.sandbox.observe(&|_| false).await?;
+        look.files = merge_file_effects(&before.files, look.files);
+        for (position, seen) in look.members.iter_mut().enumerate() {
+            let before = &before.members[position];
+            if resting.iter().any(|(at, _)| *at == position) {
+                seen.processes.clone_from(&before.processes);
+                seen.happened.clear();
+            }
+            let mut earlier = before.happened.clone();
+            earlier.retain(|line| !seen.happened.contains(line));
+            seen.happened.extend(earlier);
+        }
+        for (position, now) in self.plan_work(&look).members.into_iter().enumerate() {
+            if !work.is_due(position) && now.plan.processes == ProcessPlan::Dump {
+                work.members[position].plan = now.plan;
+            }
+        }
+        Ok(look)
     }
 
     #[tracing::instrument(name = "frozen", level = "debug", skip_all)]
     async fn capture_while_frozen(
         &self,
-        before: &Observation,
-        dump_dir: Option<DumpDir>,
+        before: &Look,
+        resting: Vec<(usize, ThawWatch)>,
+        work: &mut Work,
+        mut dirs: DumpDirs,
     ) -> Result<FrozenCapture> {
-        let mut observation = observe_turn(self.host, self.running).await?;
-        add_earlier(&mut observation, before);
-        let (mut process_dump, mut dump_failure) = (None, None);
-        if let Some(dir) = dump_dir {
-            match self
-                .dump_processes(dir, observation.processes.alive)
-                .await?
-            {
-                Ok(dump) => process_dump = Some(dump),
-                Err(why) => dump_failure = Some(why),
+        let mut look = self.look_again(before, resting, work).await?;
+        let mut early_files = None;
+        // The files tell which other members are due, and whether one writes while others wait.
+        if work.members.len() > 1 || !work.is_due(0) {
+            let files = self.read_frozen_files(&look.files).await?;
+            self.add_holders(work, &look, &files).await;
+            early_files = Some(files);
+        }
+        let mut dump = None;
+        let mut is_touched = false;
+        if !work.list_due().is_empty() {
+            self.reserve_dirs(work, &mut dirs, true).await?;
+            dump = Some(self.dump_members(dirs, &look).await?);
+            // CRIU works inside the roots, and a member runs between two tries of its dump.
+            let touched = self.sandbox.take_file_effects().await?;
+            is_touched = !matches!(&touched, FileEffects::Inodes(inodes) if inodes.is_empty());
+            look.files = merge_file_effects(&look.files, touched);
+        }
+        let is_dumped = matches!(dump, Some(Ok(_)));
+        let files = match early_files {
+            Some(files) if !is_touched => files,
+            early_files => {
+                let files = self.read_frozen_files(&look.files).await?;
+                if let Some(early) = early_files.filter(|_| is_dumped && work.members.len() > 1) {
+                    check_volumes_rested(&early, &files)?;
+                }
+                files
             }
-            // CRIU works inside the sandbox's root: what it touched there is dirty too.
-            let touched = take_file_effects(self.host, self.running).await?;
-            observation.files = merge_file_effects(&observation.files, touched);
-        }
-        let files = self.capture_files(&observation.files).await?;
-        let files = files.ok_or_else(describe_outside_writer)?;
-        let mut watched_dump = None;
-        let has_servers = process_dump.as_ref().is_some_and(|dump| dump.alive > 0);
-        if has_servers && self.request.untouched != UntouchedServers::Dump {
-            watched_dump = Some(self.watch_dump(&observation).await);
-        }
+        };
         Ok(FrozenCapture {
             files,
-            dump: process_dump,
-            dump_failure,
-            watched_dump,
-            observation,
+            dump,
+            watched_dump: if is_dumped {
+                self.watch_dump(&look).await
+            } else {
+                None
+            },
+            look,
             // `capture_frozen` fills in these two after the thaw.
             duration: Duration::ZERO,
-            settling: None,
+            settlings: Vec::new(),
         })
     }
 
-    /// Dumps the frozen processes. Returns the reason of a failure if the turn goes on with its
-    /// files.
-    pub(crate) async fn dump_processes(
+    async fn read_frozen_files(&self, effects: &FileEffects) -> Result<CapturedFiles> {
+        let files = self.capture_files(effects).await?;
+        files.ok_or_else(describe_outside_writer)
+    }
+
+    /// Returns the reason of a failed dump if the turn goes on with its files.
+    async fn dump_members(
         &self,
-        dir: DumpDir,
-        alive: u64,
-    ) -> Result<Result<ProcessDump, String>> {
+        dirs: DumpDirs,
+        look: &Look,
+    ) -> Result<Result<SandboxDump, String>> {
+        let ObservedSandbox {
+            host,
+            layout,
+            members,
+            group_images,
+            ..
+        } = self.sandbox;
         // An answer that has waited too long passes even during a capture. A dump must not hold an
         // agent with half an answer.
         if self.request.turn.is_answer_passing() {
             let text = "an agent is in the middle of an answer; try again";
             return Err(HostError::new(ErrorKind::Unavailable, text));
         }
-        let (runtime, name) = (&self.host.runtime, &self.running.name);
-        let reuse = self.running.pages.lock().choose_reuse();
-        let mut bytes = runtime.estimate_images(name).await?;
-        if reuse == Reuse::Nothing {
-            bytes += self.host.memory.page_servers.estimate_owed_bytes(name);
+        if let Err(e) = self.check_volumes().await {
+            return self.accept_failure(e, None).map(Err);
         }
-        let dir = self.host.memory.dumps.ensure_size(dir, bytes).await?;
-        let served = self.host.memory.page_servers.find_claim(name);
-        match runtime.dump(name, &dir.path(), reuse).await {
-            Ok(images) => Ok(Ok(ProcessDump {
-                dir,
-                images,
-                alive,
-                served,
-            })),
-            Err(e) => self.accept_dump_failure(e).map(Err),
+        let positions = Vec::from_iter(dirs.by_position.keys().copied());
+        let mut runs = Vec::new();
+        for (position, dir) in dirs.by_position {
+            let last = match group_images {
+                Some(all) => Some(all.members[position].part.tree),
+                None => self.find_last_image().map(|image| image.tree),
+            };
+            runs.push(members[position].dump(dir, last, look.members[position].processes.alive));
         }
+        let mut dumps = BTreeMap::new();
+        for (position, dumped) in positions.into_iter().zip(join_all(runs).await) {
+            match dumped.map_err(|e| layout.label_error(position, e))? {
+                Ok(dump) => dumps.insert(position, dump),
+                Err(e) => return self.accept_failure(e, Some(position)).map(Err),
+            };
+        }
+        let mut shared = None;
+        if layout.group.is_some() {
+            let dir = shared.insert(StagingDir::create(&host.staging_dir, "dump.")?);
+            let names = Vec::from_iter(members.iter().map(|own| own.name.clone()));
+            if let Err(e) = host.runtime.save_connections(&names, dir.path()).await {
+                return self.accept_failure(e, None).map(Err);
+            }
+        }
+        Ok(Ok(SandboxDump {
+            members: dumps,
+            shared,
+        }))
+    }
+
+    async fn check_volumes(&self) -> Result<(), SandboxError> {
+        let mut users = Vec::new();
+        for (position, member) in self.sandbox.members.iter().enumerate() {
+            let sources = self.sandbox.layout.list_sources(position);
+            if let Some(service) = member.service.clone().filter(|_| !sources.is_empty()) {
+                users.push((member.name.clone(), service, sources));
+            }
+        }
+        if users.is_empty() {
+            return Ok(());
+        }
+        self.sandbox.host.runtime.check_volumes(users).await
     }
 
     /// Returns the reason of a failed dump if the turn goes on with its files, or else the error.
-    pub(crate) fn accept_dump_failure(&self, error: SandboxError) -> Result<String> {
+    fn accept_failure(&self, error: SandboxError, position: Option<usize>) -> Result<String> {
+        let label = |e: HostError| match position {
+            Some(position) => self.sandbox.layout.label_error(position, e),
+            None => e,
+        };
         let may_go_on = self.request.processes == ProcessDemand::IfPossible
-            && !is_killed(self.running.init_pid);
-        match error {
-            SandboxError::Dump { reason, .. } if may_go_on => Ok(reason),
-            missing @ SandboxError::MissingCriu { .. } if may_go_on => Ok(missing.to_string()),
-            other => Err(other.into()),
-        }
+            && !(self.sandbox.members.iter()).any(|member| is_killed(member.init_pid));
+        let reason = match error {
+            SandboxError::Dump { reason, .. } if may_go_on => reason,
+            missing @ SandboxError::MissingCriu { .. } if may_go_on => missing.to_string(),
+            other => return Err(label(other.into())),
+        };
+        Ok(label(HostError::failed(reason)).message)
     }
 
-    /// Starts a watch that tells wake-ups by the thaw from real work. Without a watch, every living
-    /// process counts as having run.
-    pub(crate) fn watch_thaw(&self) -> Option<ThawWatch> {
-        let watch = self.host.inspector.watch_thaw(self.running.observed.slot);
-        watch
-            .inspect_err(|e| tracing::debug!(error = %e, "cannot watch a thaw"))
-            .ok()
-    }
-
-    /// Chunks process images and offers them to the upload.
-    #[tracing::instrument(name = "chunk", level = "debug", skip_all)]
-    pub(crate) async fn upload_process_image(
+    /// Chunks the new images. Those of a group are joined with the images that stay.
+    pub(crate) async fn upload_images(
         &self,
-        dump: ProcessDump,
-    ) -> Result<(ProcessImage, TreePart)> {
-        self.request.upload.mark_used();
-        let (runtime, name) = (self.host.runtime.clone(), self.running.name.clone());
-        tasks::spawn(async move { runtime.prepare_dump(&name).await });
-        let dump = Arc::new(dump);
-        let _slot = self.enter_stage(Stage::Chunk).await;
-        for _ in 0..CUT_AGAIN {
-            let (pages, key) = (self.running.pages.clone(), self.host.store.key.clone());
-            let (mut sink, own) = (self.request.upload.sink(), dump.clone());
-            let captured = tasks::spawn_blocking(move || {
-                own.images.add_init()?;
-                (pages.lock()).capture(&own.dir.path(), &own.images.pages, &key, &mut sink)
-            });
-            let captured = captured.await?;
-            dump.dir.probe()?;
-            let captured = captured?;
-            let mut missing = self.pin_shared_packs(&captured.packs).await?;
-            if let Some(served) = dump.served.clone().filter(|_| !missing.is_empty()) {
-                // A checkpoint without processes has left the owed packs to the collection.
-                let mut sink = self.request.upload.sink();
-                tasks::spawn_blocking(move || served.offer_packs(&missing, &mut sink)).await??;
-                missing = self.pin_shared_packs(&captured.packs).await?;
-            }
-            let mut pages = self.running.pages.lock();
-            if missing.is_empty() {
-                let image = ProcessImage {
-                    tree: captured.tree,
-                    bytes: captured.bytes,
-                    count: dump.alive.min(u64::from(u32::MAX)) as u32,
-                    compat: self.host.compat.clone(),
-                };
-                let (tree, root) = (captured.tree, captured.root.clone());
-                pages.remember(dump.images.pages.serial, captured);
-                // Freeing the memory of the images need not delay the commit.
-                tasks::spawn_blocking(move || drop(dump));
-                return Ok((image, TreePart { tree, root }));
-            }
-            // The packs were collected, or the upload of an earlier dump failed.
-            pages.forget_packs(&missing);
+        dump: SandboxDump,
+    ) -> Result<(ProcessImage, Option<GroupImages>)> {
+        let ObservedSandbox {
+            host,
+            layout,
+            members,
+            group_images,
+            ..
+        } = self.sandbox;
+        let positions = Vec::from_iter(dump.members.keys().copied());
+        let mut uploads = Vec::new();
+        for (position, own) in dump.members {
+            uploads.push(members[position].upload_dump(own, self.request));
         }
-        self.running.pages.lock().note_lost_packs();
-        let text = "the store lacks memory pages of an earlier dump; try again";
-        Err(HostError::new(ErrorKind::Unavailable, text).hindered_by(Obstacle::Collected))
-    }
-
-    /// Pins the packs that these images reuse from earlier dumps and so did not offer. Returns the
-    /// packs that the store lacks.
-    async fn pin_shared_packs(&self, packs: &BTreeSet<ChunkName>) -> Result<Vec<ChunkName>> {
-        let offered = self.request.upload.offered();
-        let shared = packs.iter().filter(|pack| !offered.contains(pack));
-        let shared: Vec<ChunkName> = shared.copied().collect();
-        if shared.is_empty() {
-            return Ok(Vec::new());
+        let kept = group_images.iter().flat_map(|all| all.members.clone());
+        let mut images = BTreeMap::from_iter(kept.enumerate());
+        for (position, uploaded) in positions.into_iter().zip(join_all(uploads).await) {
+            images.insert(position, uploaded?);
         }
-        let client = &self.host.store.client;
-        let pinned = client.pin(self.request.upload.session(), &shared).await?;
-        if pinned.missing.is_empty() {
-            self.request.upload.rests_on(&shared, pinned.round);
+        if images.len() != members.len() {
+            return Err(HostError::failed("a member has no process image"));
         }
-        Ok(pinned.missing)
+        let images = Vec::from_iter(images.into_values());
+        let Some((plan, shared)) = layout.group.clone().zip(dump.shared) else {
+            return Ok((images[0].describe(&host.compat), None));
+        };
+        let all = join_dumps(host, plan, images, shared, self.request.upload).await?;
+        Ok((all.whole.clone(), Some(all)))
     }
 }
 
-/// Adds the files and events of an earlier observation of the same turn.
-pub(crate) fn add_earlier(observation: &mut Observation, before: &Observation) {
-    observation.files = merge_file_effects(&before.files, observation.files.clone());
-    let earlier = before.happened.iter();
-    let earlier = earlier.filter(|happened| !observation.happened.contains(happened));
-    let earlier = Vec::from_iter(earlier.cloned());
-    observation.happened.extend(earlier);
-}
-
-pub(crate) fn describe_outside_writer() -> HostError {
-    HostError::failed(
-        "files changed while the sandbox was frozen: something outside writes to its upper",
-    )
-}
-
-/// Waits until all threads stand still again after a thaw.
-fn wait_until_settled(watch: ThawWatch, init_pid: u32) -> Option<TaskTable> {
-    let until = Instant::now() + SETTLE_TIME;
-    while Instant::now() < until {
-        match watch.poll(init_pid) {
-            Ok(ThawOutcome::Pending) => std::thread::sleep(Duration::from_millis(1)),
-            Ok(ThawOutcome::Quiet { tasks, .. }) => return Some(tasks),
-            Ok(ThawOutcome::Ran(_)) => return None,
-            Err(e) => {
-                tracing::debug!(error = %chain(&e), "cannot watch a thaw");
-                return None;
-            }
-        }
+fn check_volumes_rested(before_dumps: &CapturedFiles, after: &CapturedFiles) -> Result<()> {
+    let late = (after.captured.index).changes_since(&before_dumps.captured.index, MAX_CHANGES);
+    let shared = select_below(&late.changes, Path::new(VOLUMES_DIR));
+    if shared.iter().all(|own| own.change == ChangeKind::Metadata) {
+        return Ok(());
     }
-    None
+    let text = "a service wrote to a volume while others were dumped; try again";
+    Err(HostError::new(ErrorKind::Unavailable, text).hindered_by(Obstacle::Disturbed))
 }

@@ -1,96 +1,128 @@
-//! The [`Instance`] of a container. The host shares its kernel, and so looks inside directly.
+//! The [`Instance`] of a sandbox's containers. It lives while all of them do.
 
-use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use parking_lot::Mutex;
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use futures::future::select_all;
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tidepool_basics::tasks;
 use tidepool_fs::ChunkSource;
 use tidepool_fs::restore::apply_edits;
 use tidepool_proto::api::SandboxUsage;
 use tidepool_runtime::{
-    Containers, Process, Router, SandboxName, SandboxSpec, Traffic, count_unread_bytes, read_age,
-    signs_of_life,
+    Containers, Router, SandboxName, SandboxSpec, Traffic, count_unread_bytes, signs_of_life,
 };
+use tidepool_scheduler_core::groups::volumes::VOLUMES_DIR;
 use tidepool_scheduler_core::merge::Merge;
-use tokio::net::{TcpListener, TcpStream};
 
-use crate::backend::instance::{Instance, ProcessInfo};
+use crate::backend::instance::{Instance, Member};
+use crate::container::group::members::apply_own_limits;
+use crate::container::layout::Layout;
+use crate::container::member::requests::Container;
+use crate::container::observed::ObservedSandbox;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{Context, Result};
 use crate::store::history::restore_error;
 
-pub(super) struct Container {
-    pub(super) runtime: Containers,
-    pub(super) name: SandboxName,
-    pub(super) init_pid: u32,
-    pub(super) dir: SandboxDir,
-    /// The mount point of its root on the host.
-    pub(super) root: PathBuf,
-    /// Its own memory limit, while it has a higher one.
-    pub(super) due_memory_limit: Mutex<Option<u64>>,
+/// A disk has the ids of a sandbox as its programs see them. Only its mounts shift them.
+const IDS_ON_DISK: std::ops::Range<u32> = 0..1 << 16;
+
+pub(super) struct ContainerInstance {
+    runtime: Containers,
+    claim: SandboxName,
+    dir: SandboxDir,
+    layout: Layout,
+    members: Vec<Member>,
+    containers: Vec<Arc<Container>>,
+    /// The inits, if there are several. Unlike pids, these cannot lead to a later instance.
+    inits: Vec<OwnedFd>,
+}
+
+impl ContainerInstance {
+    pub(super) fn new(
+        observed: &ObservedSandbox,
+        members: Vec<Member>,
+        containers: Vec<Arc<Container>>,
+    ) -> Self {
+        let open_init = |own: &Arc<Container>| {
+            pidfd_open(Pid::from_raw(own.init_pid as i32)?, PidfdFlags::empty()).ok()
+        };
+        let several = containers.iter().filter(|_| members.len() > 1);
+        Self {
+            runtime: observed.host.runtime.clone(),
+            claim: observed.claim.clone(),
+            dir: observed.files.dir.clone(),
+            layout: observed.layout.clone(),
+            inits: several.filter_map(open_init).collect(),
+            members,
+            containers,
+        }
+    }
+
+    fn list_init_pids(&self) -> Vec<u32> {
+        self.containers.iter().map(|own| own.init_pid).collect()
+    }
+
+    /// The others must not go on: a restore takes all members back to the last checkpoint.
+    fn end_survivors(&self) {
+        for init in &self.inits {
+            // This fails for the init that has ended.
+            let _ = pidfd_send_signal(init, Signal::KILL);
+        }
+    }
 }
 
 #[async_trait]
-impl Instance for Container {
+impl Instance for ContainerInstance {
     fn name(&self) -> &SandboxName {
-        &self.name
+        &self.claim
+    }
+
+    fn list_members(&self) -> &[Member] {
+        &self.members
     }
 
     fn is_alive(&self) -> bool {
-        signs_of_life::is_alive(self.init_pid)
+        let is_alive = (self.containers.iter()).all(|own| signs_of_life::is_alive(own.init_pid));
+        if !is_alive {
+            self.end_survivors();
+        }
+        is_alive
     }
 
     fn is_killed(&self) -> bool {
-        signs_of_life::is_killed(self.init_pid)
+        (self.containers.iter()).any(|own| signs_of_life::is_killed(own.init_pid))
     }
 
     async fn wait_for_end(&self) {
-        signs_of_life::wait_for_end(self.init_pid).await;
+        let mut ends = Vec::new();
+        for pid in self.list_init_pids() {
+            ends.push(Box::pin(signs_of_life::wait_for_end(pid)));
+        }
+        drop(select_all(ends).await);
+        self.end_survivors();
     }
 
     async fn pause(&self) -> Result<()> {
-        Ok(self.runtime.pause(&self.name).await?)
+        Ok(self.runtime.pause(&self.claim).await?)
     }
 
     async fn resume(&self) -> Result<()> {
-        Ok(self.runtime.resume(&self.name).await?)
-    }
-
-    async fn connect(&self, port: u16) -> Result<TcpStream> {
-        Ok(self
-            .runtime
-            .resources()
-            .connect_inside(&self.name, port)
-            .await?)
-    }
-
-    async fn listen(&self, port: u16) -> Result<TcpListener> {
-        Ok(self
-            .runtime
-            .resources()
-            .listen_inside(&self.name, port)
-            .await?)
+        Ok(self.runtime.resume(&self.claim).await?)
     }
 
     async fn find_router(&self) -> Option<Arc<Router>> {
-        self.runtime.resources().find_router(&self.name).await
+        self.runtime.resources().find_router(&self.claim).await
     }
 
+    /// The hub of a group keeps the port of a client, unless two services use the same port.
     async fn count_unread_bytes(&self, listener_port: u16, client_port: u16) -> u64 {
-        let pid = self.init_pid;
-        let count = move || count_unread_bytes(pid, listener_port, client_port);
-        tasks::spawn_blocking(count).await.unwrap_or(0)
-    }
-
-    async fn has_file(&self, path: &str) -> bool {
-        let flags = OFlags::PATH | OFlags::CLOEXEC;
-        let inside = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-        let root = File::open(&self.root);
-        root.is_ok_and(|root| openat2(root, path, flags, Mode::empty(), inside).is_ok())
+        let pids = self.list_init_pids().into_iter();
+        let counts = pids.map(move |pid| count_unread_bytes(pid, listener_port, client_port));
+        let most = tasks::spawn_blocking(move || counts.max()).await;
+        most.ok().flatten().unwrap_or(0)
     }
 
     async fn apply_merge(
@@ -98,44 +130,44 @@ impl Instance for Container {
         merge: Merge,
         mut chunks: Box<dyn ChunkSource + Send>,
     ) -> Result<Merge> {
-        let edit =
-            move |root: &Path, ids| apply_edits(root, &ids, &merge, &mut *chunks).map(|()| merge);
-        let edited = self
-            .runtime
-            .resources()
-            .edit_files(&self.name, edit)
-            .await?;
-        edited.map_err(|e| restore_error(&e))
-    }
-
-    async fn list_processes(&self) -> Result<Vec<ProcessInfo>> {
-        let processes = self.runtime.resources().processes(&self.name).await?;
-        let describe = |process: Process| {
-            Some(ProcessInfo {
-                pid: process.inside_pid.unsigned_abs(),
-                age: read_age(process.pid)?,
-                argv: process.cmdline,
-            })
-        };
-        let describe_all = move || processes.into_iter().filter_map(describe).collect();
-        Ok(tasks::spawn_blocking(describe_all).await?)
+        for (position, part) in self.layout.split_merge(&merge)? {
+            let edit = move |root: &Path, ids: std::ops::Range<u32>| {
+                apply_edits(root, &ids, &part, &mut *chunks).map(|()| chunks)
+            };
+            let edited = match position {
+                Some(at) => {
+                    let name = &self.containers[at].name;
+                    self.runtime.resources().edit_files(name, edit).await?
+                }
+                None => {
+                    let volumes = self.dir.upper().join(VOLUMES_DIR);
+                    tasks::spawn_blocking(move || edit(&volumes, IDS_ON_DISK)).await?
+                }
+            };
+            chunks = edited.map_err(|e| restore_error(&e))?;
+        }
+        Ok(merge)
     }
 
     async fn read_usage(&self) -> Result<SandboxUsage> {
-        let usage = self.runtime.resources().read_usage(&self.name)?;
         let disk = self.dir.disk().read_usage();
         let disk = disk.context("reading the usage of a disk")?;
-        Ok(SandboxUsage {
-            cpu_us: usage.cpu_us,
-            memory_bytes: usage.memory_bytes,
-            cache_bytes: usage.cache_bytes,
-            shared_bytes: usage.shared_bytes,
+        let mut all = SandboxUsage {
             disk_bytes: disk.map_or(0, |disk| disk.used),
-        })
+            ..SandboxUsage::default()
+        };
+        for container in &self.containers {
+            let own = self.runtime.resources().read_usage(&container.name)?;
+            all.cpu_us += own.cpu_us;
+            all.memory_bytes += own.memory_bytes;
+            all.cache_bytes += own.cache_bytes;
+            all.shared_bytes += own.shared_bytes;
+        }
+        Ok(all)
     }
 
     async fn read_traffic(&self) -> Result<Traffic> {
-        Ok(self.runtime.resources().read_traffic(&self.name).await?)
+        Ok(self.runtime.resources().read_traffic(&self.claim).await?)
     }
 
     async fn read_free_bytes(&self) -> Result<u64> {
@@ -145,42 +177,34 @@ impl Instance for Container {
     }
 
     async fn change_limits(&self, spec: &SandboxSpec) -> Result<()> {
-        let resources = self.runtime.resources();
-        resources.change_limits(&self.name, spec).await?;
-        *self.due_memory_limit.lock() = resources.read_due_memory_limit(&self.name);
-        self.retry_memory_limit().await;
+        for (position, container) in self.containers.iter().enumerate() {
+            let changed = container
+                .change_limits(&apply_own_limits(spec, position))
+                .await;
+            changed.map_err(|e| self.layout.label_error(position, e))?;
+        }
         Ok(())
     }
 
     fn is_memory_limit_raised(&self) -> bool {
-        self.due_memory_limit.lock().is_some()
-    }
-
-    fn take_cut_calls(&self) -> Option<String> {
-        self.runtime.take_cut_calls(&self.name)
+        (self.containers.iter()).any(|own| own.due_memory_limit.lock().is_some())
     }
 
     async fn retry_memory_limit(&self) {
-        let Some(limit) = *self.due_memory_limit.lock() else {
-            return;
-        };
-        let sandbox = &self.name;
-        match self
-            .runtime
-            .resources()
-            .lower_memory_limit(sandbox, limit)
-            .await
-        {
-            Ok(true) => *self.due_memory_limit.lock() = None,
-            Ok(false) => {}
-            Err(error) => tracing::warn!(%sandbox, %error, "cannot lower a memory limit"),
+        for container in &self.containers {
+            container.retry_memory_limit().await;
         }
     }
 
+    fn take_cut_calls(&self) -> Option<String> {
+        let calls = (self.containers.iter()).map(|own| self.runtime.take_cut_calls(&own.name));
+        self.layout.join_lines(calls)
+    }
+
     fn note_moved_dir(&self, from: &SandboxDir, to: &SandboxDir) -> Result<()> {
-        Ok(self
-            .runtime
-            .resources()
-            .note_moved_layers(&self.name, &from.0, &to.0)?)
+        for container in &self.containers {
+            (self.runtime.resources()).note_moved_layers(&container.name, &from.0, &to.0)?;
+        }
+        Ok(())
     }
 }

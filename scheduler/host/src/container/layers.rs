@@ -13,7 +13,7 @@ use crate::progress::Reporter;
 /// until the overlay is mounted.
 pub(super) async fn prepare_layers(
     host: &ContainerHost,
-    dir: &SandboxDir,
+    (dir, service): (&SandboxDir, Option<&str>),
     image: TreeId,
     spec: &SandboxSpec,
     report: &Reporter,
@@ -22,12 +22,14 @@ pub(super) async fn prepare_layers(
     // In a restore, the disk exists already.
     let limit = spec.disk_bytes.unwrap_or(host.limits.disk_bytes);
     host.disks.create_disk(dir, limit).await?;
+    let mut work = dir.disk().root().join("work");
+    work.extend(service);
     let layers = Layers {
         lower: vec![image.lower.clone()],
         contents: image.contents.clone(),
-        upper: dir.upper(),
-        work: dir.disk().root().join("work"),
-        merged: dir.merged(),
+        upper: dir.locate_upper(service),
+        work,
+        merged: dir.locate_root(service),
     };
     for path in [&layers.upper, &layers.work, &layers.merged] {
         std::fs::create_dir_all(path).context(format!("making {}", path.display()))?;

@@ -3,14 +3,14 @@
 //!
 //! | files | responsibility |
 //! |---|---|
-//! | [`start`], [`staging`], [`layers`] | from an image or a checkpoint to a container |
+//! | [`start`], [`staging`], [`layers`] | from an image or a checkpoint to containers |
 //! | [`spares`], [`spare_list`] | containers that are made ahead |
 //! | [`ahead`] | checkpoints that are restored ahead |
-//! | [`early_changes`], [`watched_disks`] | its disk |
-//! | [`instance`] | requests to a running container |
-//! | [`capturer`]: [`observe`], [`capture`], [`files`], [`frozen`], [`remember`] | its turns |
-//! | [`large_files`] | the written ranges of its disk |
-//! | [`group`] | several containers as one instance |
+//! | [`instance`] | requests to a running sandbox |
+//! | [`capturer`]: [`observed`], [`capture`], [`frozen`], [`untouched`] | its turns |
+//! | [`member`] | one of its containers |
+//! | [`files`], [`watched_disks`] | the disk that its members share |
+//! | [`layout`], [`group`] | the paths and process images of one member, or of several |
 //! | [`builds`] | the short-lived containers of builds |
 //! | [`memory`] | process images and their pages |
 //! | [`host`], [`setup`], [`compat`], [`maintenance`], [`check`] | the parts that all share |
@@ -21,20 +21,17 @@ mod capture;
 mod capturer;
 pub mod check;
 pub(crate) mod compat;
-mod early_changes;
 mod files;
 mod frozen;
 mod group;
 pub(crate) mod host;
-mod ignored_changes;
 mod instance;
-mod large_files;
 mod layers;
+mod layout;
 mod maintenance;
+mod member;
 pub(crate) mod memory;
-mod observe;
 mod observed;
-mod remember;
 pub(crate) mod setup;
 mod spare_list;
 mod spares;
@@ -56,7 +53,6 @@ use tokio::sync::mpsc;
 
 use self::ahead::ContainerAhead;
 use self::builds::ContainerExecutor;
-use self::group::start::GroupStarter;
 use self::host::ContainerHost;
 use self::memory::old_inits::share_old_inits;
 use self::staging::StagedCheckpoint;
@@ -75,10 +71,7 @@ impl Backend for ContainerBackend {
     }
 
     async fn start(&self, launch: &Launch<'_>, report: &Reporter) -> Result<Started> {
-        match GroupStarter::new(&self.0, launch) {
-            Some(group) => Box::pin(group.start_fresh(report)).await,
-            None => Starter::new(&self.0, launch).start_fresh(report).await,
-        }
+        Starter::new(&self.0, launch).start_fresh(report).await
     }
 
     async fn stage(
@@ -92,10 +85,6 @@ impl Backend for ContainerBackend {
         Ok(Box::new(StagedContainer { host, id, parts }))
     }
 
-    fn can_restore_ahead(&self) -> bool {
-        true
-    }
-
     async fn restore_ahead(
         &self,
         manifest: &Manifest,
@@ -106,10 +95,7 @@ impl Backend for ContainerBackend {
     }
 
     async fn adopt(&self, launch: &Launch<'_>, paused: bool) -> Result<Adoption> {
-        match GroupStarter::new(&self.0, launch) {
-            Some(group) => group.adopt(paused).await,
-            None => Starter::new(&self.0, launch).adopt(paused).await,
-        }
+        Starter::new(&self.0, launch).adopt(paused).await
     }
 
     fn feature(&self) -> Option<&'static str> {
@@ -216,11 +202,11 @@ impl Staged for StagedContainer {
     }
 
     fn has_processes(&self) -> bool {
-        self.parts.images.is_some() || self.parts.group.is_some()
+        self.parts.processes.is_some()
     }
 
     fn drop_processes(&mut self) {
-        (self.parts.images, self.parts.group) = (None, None);
+        self.parts.processes = None;
     }
 
     async fn restage(
@@ -234,10 +220,8 @@ impl Staged for StagedContainer {
     }
 
     async fn start(&self, launch: &Launch<'_>, report: &Reporter) -> Result<Started> {
-        if let Some(group) = GroupStarter::new(&self.host, launch) {
-            return Box::pin(group.start_staged(&self.parts, report)).await;
-        }
         let starter = Starter::new(&self.host, launch);
-        starter.start_staged(&self.parts, report).await
+        let observed = Box::pin(starter.begin_staged(&self.parts, report)).await?;
+        (starter.finish_staged(observed, &self.parts.files, self.has_processes())).await
     }
 }

@@ -1,22 +1,18 @@
 //! The list of spare containers, and the decision to make another. `spares.rs` makes them.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tidepool_proto::{SandboxId, TreeId};
 use tidepool_runtime::{SandboxSpec, SpareContainer};
 
 use crate::images::local::ImageInUse;
+use crate::series::{MAX_AHEAD, RecentRequests};
 
-/// A spare waits for this long, and a creation counts for this long.
-pub(super) const LIFETIME: Duration = Duration::from_secs(20);
 /// So many like creations are a series.
-const SERIES: usize = 3;
-const MAX_RECENT: usize = 64;
-const MAX_SPARES: usize = 4;
+pub(super) const SERIES: usize = 3;
 
 /// All that a sandbox must have in common with its spare.
 #[derive(Clone, PartialEq)]
@@ -28,19 +24,6 @@ pub(super) struct Kind {
 impl Kind {
     pub(super) fn of(image: TreeId, spec: &SandboxSpec) -> Option<Self> {
         spec.for_spare().map(|spec| Self { image, spec })
-    }
-}
-
-#[derive(Default)]
-pub(super) struct RecentCreations(VecDeque<(Kind, Instant)>);
-
-impl RecentCreations {
-    /// Returns whether the creation belongs to a series.
-    pub(super) fn add(&mut self, kind: &Kind, now: Instant) -> bool {
-        self.0.retain(|(_, at)| now - *at < LIFETIME);
-        self.0.push_front((kind.clone(), now));
-        self.0.truncate(MAX_RECENT);
-        self.0.iter().filter(|(other, _)| other == kind).count() >= SERIES
     }
 }
 
@@ -57,7 +40,7 @@ pub(super) struct Spare {
 
 #[derive(Default)]
 pub(crate) struct SpareContainers {
-    pub(super) recent: Mutex<RecentCreations>,
+    pub(super) recent: Mutex<RecentRequests<Kind>>,
     pub(super) by_id: Mutex<HashMap<SandboxId, Spare>>,
     pub(super) is_closed: AtomicBool,
 }
@@ -75,7 +58,7 @@ impl SpareContainers {
     pub(super) fn admit(&self, kind: &Kind, slot: &Slot) -> Option<SandboxId> {
         let mut spares = self.by_id.lock();
         let has_one = spares.values().any(|s| !s.is_reserved && s.kind == *kind);
-        if has_one || spares.len() >= MAX_SPARES || self.is_closed.load(SeqCst) {
+        if has_one || spares.len() >= MAX_AHEAD || self.is_closed.load(SeqCst) {
             return None;
         }
         let (id, kind, slot) = (SandboxId(rand::random()), kind.clone(), slot.clone());

@@ -1,4 +1,4 @@
-//! Containers that are made ahead during a series of like creations. `start.rs` takes them. See
+//! Containers that are made ahead during a series of like creations. `member/` takes them. See
 //! `docs/design/36-spare-containers.md`.
 
 use std::sync::Arc;
@@ -12,12 +12,13 @@ use tidepool_runtime::{Created, SandboxName, Shortcut, SpareContainer};
 use crate::backend::Launch;
 use crate::container::host::ContainerHost;
 use crate::container::layers::prepare_layers;
-use crate::container::spare_list::{Kind, LIFETIME, Slot, Spare};
+use crate::container::spare_list::{Kind, SERIES, Slot, Spare};
 use crate::disks::failures::probe_disk;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::Result;
 use crate::images::local::ImageInUse;
 use crate::progress::Reporter;
+use crate::series::SERIES_TIME;
 
 /// The sandbox that has just started gets the CPUs for so long.
 const HEAD_START: Duration = Duration::from_millis(100);
@@ -31,7 +32,12 @@ impl ContainerHost {
             .shortcuts()
             .is_on(Shortcut::SpareContainers)
             && let Some(kind) = Kind::of(launch.image, launch.spec)
-            && self.spares.recent.lock().add(&kind, Instant::now())
+            && self
+                .spares
+                .recent
+                .lock()
+                .add(kind.clone(), Instant::now(), SERIES_TIME)
+                >= SERIES
         {
             tasks::spawn(self.clone().keep_spare(kind));
         }
@@ -81,7 +87,7 @@ impl ContainerHost {
             Err(e) => tracing::info!(error = %e, "cannot make a spare container"),
         }
         drop(making);
-        tokio::time::sleep(LIFETIME).await;
+        tokio::time::sleep(SERIES_TIME).await;
         self.remove_unless_taken(id, &slot).await;
     }
 
@@ -91,8 +97,14 @@ impl ContainerHost {
         kind: &Kind,
     ) -> Result<(SpareContainer, ImageInUse)> {
         let (name, dir) = self.name_spare(id)?;
-        let (layers, image) =
-            prepare_layers(self, &dir, kind.image, &kind.spec, &Reporter::silent()).await?;
+        let (layers, image) = prepare_layers(
+            self,
+            (&dir, None),
+            kind.image,
+            &kind.spec,
+            &Reporter::silent(),
+        )
+        .await?;
         let spare = self.runtime.create_spare(&name, &kind.spec, &layers);
         Ok((spare.await?, image))
     }

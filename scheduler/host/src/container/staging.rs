@@ -3,14 +3,16 @@
 
 use std::sync::Arc;
 
+use futures::future::join_all;
 use tidepool_basics::tasks;
 use tidepool_fs::TreeIndex;
 use tidepool_fs::ext4::InodeStamps;
-use tidepool_proto::manifest::{Compat, Manifest};
+use tidepool_proto::manifest::{Manifest, ProcessImage};
 use tidepool_proto::{SandboxId, TreeId};
+use tidepool_runtime::SandboxSpec;
 
 use crate::backend::{BEFORE_CREATION, offer_files_only, offer_salvage};
-use crate::container::group::images::StagedGroup;
+use crate::container::group::images::{StagedGroup, stage_group};
 use crate::container::host::ContainerHost;
 use crate::container::memory::shared_images::StagedImages;
 use crate::container::memory::staged_images::ImageOrder;
@@ -25,15 +27,18 @@ use crate::state::state_dir::StagingDir;
 /// A checkpoint that is ready to start. Large files and memory may still be in the store.
 pub(crate) struct StagedCheckpoint {
     pub(crate) files: StagedFiles,
-    pub(crate) images: Option<Arc<StagedImages>>,
-    /// A group has these in place of `images`.
-    pub(crate) group: Option<StagedGroup>,
-    /// The machine that dumped those images.
-    pub(crate) dumped_on: Option<Compat>,
+    pub(crate) processes: Option<StagedProcesses>,
     /// No container has run on these files.
     pub(crate) is_new: bool,
     /// Bytes that came from the store.
     pub(crate) fetched: u64,
+}
+
+/// The fetched process images of all members.
+pub(crate) struct StagedProcesses {
+    pub(crate) whole: ProcessImage,
+    pub(crate) members: Vec<Arc<StagedImages>>,
+    pub(crate) group: Option<StagedGroup>,
 }
 
 /// The files of a checkpoint, in a directory that becomes that of a sandbox.
@@ -77,12 +82,14 @@ impl ContainerHost {
         earlier: Option<StagedCheckpoint>,
         report: &Reporter,
     ) -> Result<StagedCheckpoint> {
-        let (files, images) = earlier.map(|old| (old.files, old.images)).unzip();
+        let (files, images) = earlier.map(|old| (old.files, old.processes)).unzip();
         // Drop outdated parts first: old and new may not fit at once.
         let wanted = (manifest.upper, self.choose_disk_limit(manifest)?);
         let files = files.filter(|files| (files.tree, files.limit) == wanted);
         let tree = manifest.processes.as_ref().map(|processes| processes.tree);
-        let _reused = images.flatten().filter(|images| Some(images.tree) == tree);
+        let _reused = images
+            .flatten()
+            .filter(|images| Some(images.whole.tree) == tree);
         let files = async {
             match files {
                 Some(files) => Ok((files, 0)),
@@ -91,18 +98,12 @@ impl ContainerHost {
         };
         let spec = self.limits.complete(self.store.open_spec(manifest)?, 0);
         let images = async {
-            let Some(processes) = &manifest.processes else {
-                return Ok((None, None, 0));
+            let Some(whole) = &manifest.processes else {
+                return Ok((None, 0));
             };
-            if let Some(plan) = spec.group.as_deref() {
-                let staged = self.stage_group((&spec, plan), processes, report).await;
-                let (group, fetched) = staged.map_err(offer_files_only)?;
-                return Ok((None, Some(group), fetched));
-            }
-            let order = ImageOrder::of_single(manifest, processes, &spec);
-            let staged = self.stage_images(order, report).await;
-            let (images, fetched) = staged.map_err(offer_files_only)?;
-            Ok::<_, HostError>((Some(images), None, fetched))
+            let staged = self.stage_processes(manifest, whole, &spec, report).await;
+            let (processes, fetched) = staged.map_err(offer_files_only)?;
+            Ok::<_, HostError>((Some(processes), fetched))
         };
         let lower = async {
             let own = [manifest.image];
@@ -114,15 +115,53 @@ impl ContainerHost {
         // None is cancelled: its blocking work would outlive its directory.
         let (files, images, lower) =
             tokio::join!(Box::pin(files), Box::pin(images), Box::pin(lower));
-        let ((files, from_files), (images, group, from_images), ()) = (files?, images?, lower?);
+        let ((files, from_files), (processes, from_images), ()) = (files?, images?, lower?);
         Ok(StagedCheckpoint {
             files,
-            images,
-            group,
-            dumped_on: manifest.processes.as_ref().map(|p| p.compat.clone()),
+            processes,
             is_new: manifest.turn == BEFORE_CREATION,
             fetched: from_files + from_images,
         })
+    }
+
+    /// Returns the process images of a checkpoint, and how many bytes came from the store.
+    async fn stage_processes(
+        &self,
+        manifest: &Manifest,
+        whole: &ProcessImage,
+        spec: &SandboxSpec,
+        report: &Reporter,
+    ) -> Result<(StagedProcesses, u64)> {
+        let mut staged = StagedProcesses {
+            whole: whole.clone(),
+            members: Vec::new(),
+            group: None,
+        };
+        let mut fetched = 0;
+        let mut stagings = Vec::new();
+        if let Some(plan) = spec.group.as_deref() {
+            let (group, bytes) = stage_group(self, plan.clone(), whole.clone()).await?;
+            for (member, service) in group.images.members.iter().zip(plan.services()) {
+                let order = ImageOrder {
+                    processes: member.describe(&whole.compat),
+                    memory_bytes: service.memory_bytes,
+                    init: spec.init.as_deref(),
+                    earlier: None,
+                    group: Some(whole),
+                };
+                stagings.push(self.stage_images(order, report));
+            }
+            staged.group = Some(group);
+            fetched += bytes;
+        } else {
+            stagings.push(self.stage_images(ImageOrder::of_single(manifest, whole, spec), report));
+        }
+        for member in join_all(stagings).await {
+            let (images, bytes) = member?;
+            staged.members.push(images);
+            fetched += bytes;
+        }
+        Ok((staged, fetched))
     }
 
     /// Fetches the contents that staged files lack. Returns how many bytes came from the store.

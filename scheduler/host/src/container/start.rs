@@ -1,73 +1,54 @@
-//! Starts, restores and adopts containers, for the back end in `mod.rs`.
+//! Starts, restores and adopts the members of a sandbox, for the back end in `mod.rs`.
 //!
-//! Each way has the same steps: get a container, register it with the inspector, and hand it over.
+//! Each way has the same steps: get the containers, open their files, and hand them over. After a
+//! failure, the caller destroys the claim, and its members with it.
 
 use std::sync::Arc;
 
+use futures::future::join_all;
 use serde::Deserialize;
-use tidepool_basics::tasks;
-use tidepool_inspector::Target;
 use tidepool_inspector::memory::MemoryFiles;
-use tidepool_inspector::observation::Baseline;
-use tidepool_proto::manifest::Compat;
-use tidepool_proto::teams::strip_team;
-use tidepool_runtime::{
-    Created, FirstFiles, InitClient, Layers, State, update_git_config, update_library,
-};
+use tidepool_runtime::State;
 
+use crate::backend::instance::Member;
 use crate::backend::{Adoption, Launch, Started, offer_files_only};
 use crate::container::capturer::ContainerCapturer;
-use crate::container::early_changes::EarlyChanges;
+use crate::container::files::SandboxFiles;
+use crate::container::group::members::plan_members;
 use crate::container::host::ContainerHost;
-use crate::container::instance::Container;
-use crate::container::large_files::watch_large_files;
-use crate::container::layers::prepare_layers;
-use crate::container::memory::shared_images::StagedImages;
-use crate::container::observe::take_file_effects;
-use crate::container::observed::{ObservedContainer, Registration};
-use crate::container::staging::{StagedCheckpoint, StagedFiles};
+use crate::container::instance::ContainerInstance;
+use crate::container::layout::Layout;
+use crate::container::member::ObservedMember;
+use crate::container::member::requests::Container;
+use crate::container::member::start::MemberStarter;
+use crate::container::observed::ObservedSandbox;
+use crate::container::staging::{StagedCheckpoint, StagedFiles, StagedProcesses};
 use crate::error::{Context, HostError, Result};
-use crate::images::local::ImageInUse;
 use crate::progress::Reporter;
 
 pub(super) struct Starter<'a> {
     host: &'a Arc<ContainerHost>,
     launch: &'a Launch<'a>,
-    /// Set for a member of a group.
-    service: Option<&'a str>,
+    layout: Layout,
 }
 
 impl<'a> Starter<'a> {
     pub(super) fn new(host: &'a Arc<ContainerHost>, launch: &'a Launch<'a>) -> Self {
+        let layout = Layout::of(launch.spec);
         Self {
             host,
             launch,
-            service: None,
-        }
-    }
-
-    pub(super) fn for_service(self, service: &'a str) -> Self {
-        Self {
-            service: Some(service),
-            ..self
+            layout,
         }
     }
 
     pub(super) async fn start_fresh(&self, report: &Reporter) -> Result<Started> {
-        let mut running = self.start_init(report).await?;
-        running.large_files = watch_large_files(self.host, running.dir.upper(), None).await;
-        self.reserve_inodes().await?;
+        let starters = self.claim_members(true).await?;
+        let members = self.start_inits(&starters, report).await?;
+        let files = SandboxFiles::open(self.host, self.launch, None).await?;
+        files.reserve_inodes().await?;
         self.host.expect_more(self.launch);
-        self.hand_over(running)
-    }
-
-    pub(super) async fn start_staged(
-        &self,
-        staged: &StagedCheckpoint,
-        report: &Reporter,
-    ) -> Result<Started> {
-        let running = self.begin_staged(staged, report).await?;
-        (self.finish_staged(running, &staged.files, staged.images.is_some())).await
+        self.hand_over(&starters, self.join_members(files, members))
     }
 
     /// Does the slow part of a start, which does not depend on the name of a fork.
@@ -75,266 +56,217 @@ impl<'a> Starter<'a> {
         &self,
         staged: &StagedCheckpoint,
         report: &Reporter,
-    ) -> Result<ObservedContainer> {
-        let launch = self.launch;
-        staged.files.move_to(launch.dir)?;
-        let restored = Some(staged.files.index.clone());
-        let large_files = watch_large_files(self.host, launch.dir.upper(), restored).await;
-        let mut running = match staged.images.as_ref().zip(staged.dumped_on.as_ref()) {
-            Some((images, dumped_on)) => {
-                let restored = self.restore_processes(images, dumped_on, report);
+    ) -> Result<ObservedSandbox> {
+        staged.files.move_to(self.launch.dir)?;
+        let (files, starters) = tokio::join!(
+            SandboxFiles::open(self.host, self.launch, Some(staged.files.index.clone())),
+            self.claim_members(staged.is_new),
+        );
+        let (files, starters) = (files?, starters?);
+        let members = match &staged.processes {
+            Some(processes) => {
+                let restored = self.restore_members(&starters, processes, report);
                 restored.await.map_err(offer_files_only)?
             }
-            None => self.start_init(report).await?,
+            None => self.start_inits(&starters, report).await?,
         };
         if staged.is_new {
-            self.write_first_files().await?;
+            for starter in &starters {
+                starter.write_first_files().await?;
+            }
         }
-        running.large_files = large_files;
-        Ok(running)
+        let group = (staged.processes.as_ref()).and_then(|processes| processes.group.as_ref());
+        Ok(ObservedSandbox {
+            group_images: group.map(|group| group.images.clone()),
+            ..self.join_members(files, members)
+        })
     }
 
     pub(super) async fn finish_staged(
         &self,
-        mut running: ObservedContainer,
+        mut observed: ObservedSandbox,
         files: &StagedFiles,
         has_processes: bool,
     ) -> Result<Started> {
-        let (runtime, launch) = (&self.host.runtime, self.launch);
-        let warnings = runtime.read_restore_warnings(&launch.name);
-        let lost = warnings
-            .lost_identities
-            .or_else(|| files.lost_numbers.clone());
-        running.committed_index = Some(files.index.clone());
-        running.index = Some(files.index.clone());
-        let (fork, name, pid) = (launch.sandbox, &launch.name, running.init_pid as i32);
-        if launch.is_new_fork
-            && let Err(e) = runtime.renew_identity(name, pid, strip_team(fork)).await
-        {
-            tracing::warn!(%fork, error = %e, "a fork keeps its parent's identity");
+        let starters = self.list_starters(false)?;
+        if self.launch.is_new_fork {
+            let mut renewals = Vec::new();
+            for (starter, member) in starters.iter().zip(&observed.members) {
+                renewals.push(starter.renew_identity(member.init_pid));
+            }
+            join_all(renewals).await;
         }
-        self.reserve_inodes().await?;
+        observed.files.reserve_inodes().await?;
         // The first reading names every file. The disk itself tells which have changed so far.
-        take_file_effects(self.host, &running).await?;
-        let stamps = files.stamps.clone();
-        running.early_changes = Some(EarlyChanges::search(&launch.dir.disk(), stamps));
+        observed.take_file_effects().await?;
+        observed.files.search_early_changes(files.stamps.clone());
+        let members = observed.members.iter();
+        let warnings = members.map(|member| self.host.runtime.read_restore_warnings(&member.name));
+        let (lost, at_risk): (Vec<_>, Vec<_>) =
+            (warnings.map(|own| (own.lost_identities, own.programs_at_risk))).unzip();
+        let lost = (self.layout.join_lines(lost.into_iter())).or(files.lost_numbers.clone());
         Ok(Started {
             identity_lost: lost.filter(|_| has_processes),
-            programs_at_risk: warnings.programs_at_risk,
-            ..self.hand_over(running)?
+            programs_at_risk: self.layout.join_lines(at_risk.into_iter()),
+            ..self.hand_over(&starters, observed)?
         })
     }
 
     pub(super) async fn adopt(&self, paused: bool) -> Result<Adoption> {
-        let (runtime, name) = (&self.host.runtime, &self.launch.name);
-        let disk = self.host.watched_disks.add(name, self.launch.dir)?;
-        if disk.is_some_and(|disk| disk.find_failure().is_some()) {
+        let runtime = &self.host.runtime;
+        let claim = &self.launch.name;
+        let files = SandboxFiles::open(self.host, self.launch, None).await?;
+        if files.has_failed() {
             return Ok(Adoption::Dead);
         }
-        let created = match runtime.state(name).await? {
-            State::Running(created) => created,
-            State::Paused(created) => {
-                // A capture that was cut short left it frozen. Only a user's pause stays.
-                if !paused {
-                    runtime.resume(name).await?;
-                }
-                created
+        let mut living = Vec::new();
+        let mut is_frozen = false;
+        for position in 0..self.layout.count_members() {
+            let state = runtime
+                .state(&self.layout.name_member(claim, position)?)
+                .await?;
+            is_frozen |= matches!(state, State::Paused(_));
+            match state {
+                State::Running(created) | State::Paused(created) => living.push(created),
+                State::Stopped => {}
+                State::Created(_) | State::Absent => return Ok(Adoption::Absent),
             }
-            State::Stopped => return Ok(Adoption::Dead),
-            State::Created(_) | State::Absent => return Ok(Adoption::Absent),
-        };
+        }
+        if living.len() < self.layout.count_members() {
+            if !living.is_empty() {
+                runtime.kill(claim).await?;
+            }
+            return Ok(Adoption::Dead);
+        }
+        let starters = self.list_starters(false)?;
         if paused {
             // The last daemon may have died before the freeze, or during a dump.
-            runtime.pause(name).await?;
-            runtime.undo_interrupted_dump(name).await?;
-        }
-        let mut running = self.observe_container(&created)?;
-        running.large_files = watch_large_files(self.host, running.dir.upper(), None).await;
-        // Without that note, its checkpoints keep a process image.
-        let pristine = self.launch.pristine;
-        running.pristine = pristine.and_then(|note| MemoryFiles::deserialize(note).ok());
-        self.update_released_files().await;
-        self.hand_over(running).map(Adoption::Alive)
-    }
-
-    /// Starts a container with init as its only process, on the files in its upper.
-    #[tracing::instrument(level = "debug", skip_all)]
-    pub(super) async fn start_init(&self, report: &Reporter) -> Result<ObservedContainer> {
-        report.progress("starting", 0, None);
-        let (runtime, launch) = (&self.host.runtime, self.launch);
-        let (name, key, sandbox) = (&launch.name, &launch.init_key, launch.sandbox);
-        let created = match self.host.take_spare(launch).await? {
-            Some(created) => created,
-            None => {
-                let (layers, _image) = self.prepare_layers(report).await?;
-                runtime.create(name, launch.spec, &layers, key).await?
+            runtime.pause(claim).await?;
+            for starter in &starters {
+                runtime.undo_interrupted_dump(&starter.member.name).await?;
             }
-        };
-        // The kernel mounts a new `/proc` in a nested namespace only if nothing covers the old one.
-        if launch.wants_boot_id
-            && !launch.spec.nested_namespaces
-            && let Err(e) = runtime.mount_boot_id(name, &created).await
-        {
-            tracing::warn!(%sandbox, error = %e, "a sandbox has the boot id of its host");
+        } else if is_frozen {
+            // A capture that was cut short left it frozen. Only a user's pause stays.
+            runtime.resume(claim).await?;
         }
-        let mut running = self.observe_container(&created)?;
-        runtime.start(name).await?;
-        self.update_released_files().await;
-        runtime.connect(name, key).await?;
-        let pid = running.init_pid;
-        running.pristine = Some(tasks::spawn_blocking(move || MemoryFiles::read(pid)).await?);
-        Ok(running)
+        let mut members = Vec::new();
+        for (starter, created) in starters.iter().zip(&living) {
+            let mut member = starter.observe(created)?;
+            // Without that note, its checkpoints keep a process image.
+            let note = self.launch.pristine;
+            member.pristine = note.and_then(|note| MemoryFiles::deserialize(note).ok());
+            starter.update_released_files().await;
+            members.push(member);
+        }
+        let started = self.hand_over(&starters, self.join_members(files, members));
+        started.map(Adoption::Alive)
     }
 
-    /// Restores the processes of a checkpoint on files that are in place, and leaves them frozen.
-    pub(super) async fn restore_processes(
+    /// A plain member makes its claim and its disk by itself. Those of a group come first.
+    async fn claim_members(&self, is_new: bool) -> Result<Vec<MemberStarter<'a>>> {
+        let Launch {
+            name, dir, spec, ..
+        } = self.launch;
+        if self.layout.group.is_some() {
+            let limit = spec.disk_bytes.unwrap_or(self.host.limits.disk_bytes);
+            self.host.disks.create_disk(dir, limit).await?;
+            std::fs::create_dir_all(dir.upper()).context("making the files of a group")?;
+            self.host.runtime.claim_group(name, spec).await?;
+        }
+        self.list_starters(is_new)
+    }
+
+    fn list_starters(&self, is_new: bool) -> Result<Vec<MemberStarter<'a>>> {
+        let Self { host, launch, .. } = *self;
+        let members = plan_members(launch, is_new)?.into_iter();
+        Ok(Vec::from_iter(members.map(|member| MemberStarter {
+            host,
+            launch,
+            member,
+        })))
+    }
+
+    /// Names the service of the first failure. No start is cancelled: its programs would outlive
+    /// the clean-up.
+    fn collect_members(&self, all: Vec<Result<ObservedMember>>) -> Result<Vec<ObservedMember>> {
+        let all = all.into_iter().enumerate();
+        (all.map(|(at, member)| member.map_err(|e| self.layout.label_error(at, e)))).collect()
+    }
+
+    async fn start_inits(
         &self,
-        images: &StagedImages,
-        dumped_on: &Compat,
+        starters: &[MemberStarter<'_>],
         report: &Reporter,
-    ) -> Result<ObservedContainer> {
-        report.progress("restoring processes", 0, None);
-        let (host, launch) = (self.host, self.launch);
-        let (name, spec) = (&launch.name, launch.spec);
-        let (layers, _image) = self.prepare_layers(report).await?;
-        let lazy = images.lazy.as_ref();
-        let lazy = lazy.map(|lazy| host.describe_lazy_restore(lazy, spec, launch.is_new_fork));
-        let created = host
-            .runtime
-            .restore_frozen(name, spec, &layers, &images.dir.path(), lazy)
-            .await;
-        images.dir.probe()?;
-        let created =
-            created.map_err(|e| explain_differences(e.into(), dumped_on, &host.compat))?;
-        if let Some(lazy) = &images.lazy {
-            host.memory
-                .page_servers
-                .add(name.clone(), lazy.packs.clone());
+    ) -> Result<Vec<ObservedMember>> {
+        let mut starts = Vec::new();
+        for starter in starters {
+            starts.push(starter.start_init(report));
         }
-        let running = self.observe_container(&created)?;
-        self.update_released_files().await;
-        Ok(running)
+        self.collect_members(join_all(starts).await)
     }
 
-    async fn prepare_layers(&self, report: &Reporter) -> Result<(Layers, ImageInUse)> {
-        let (launch, dir) = (self.launch, self.launch.dir);
-        let (mut layers, image) =
-            prepare_layers(self.host, dir, launch.image, launch.spec, report).await?;
-        if let Some(service) = self.service {
-            layers.merged = dir.roots();
-            for path in [&mut layers.upper, &mut layers.work, &mut layers.merged] {
-                path.push(service);
-                std::fs::create_dir_all(&*path).context(format!("making {}", path.display()))?;
-            }
+    /// Leaves all members frozen, with their connections.
+    async fn restore_members(
+        &self,
+        starters: &[MemberStarter<'_>],
+        staged: &StagedProcesses,
+        report: &Reporter,
+    ) -> Result<Vec<ObservedMember>> {
+        let mut restores = Vec::new();
+        for (starter, images) in starters.iter().zip(&staged.members) {
+            restores.push(starter.restore_processes(images, &staged.whole.compat, report));
         }
-        Ok((layers, image))
+        let members = self.collect_members(join_all(restores).await)?;
+        if let Some(group) = &staged.group {
+            let names = Vec::from_iter(members.iter().map(|member| member.name.clone()));
+            (self
+                .host
+                .runtime
+                .rebuild_connections(&names, group.shared.path()))
+            .await?;
+        }
+        Ok(members)
     }
 
-    /// Registers a container with the inspector. For a member of a group, the inspector watches
-    /// the files of all members.
-    pub(super) fn observe_container(&self, created: &Created) -> Result<ObservedContainer> {
-        let (inspector, launch) = (self.host.inspector.clone(), self.launch);
-        let slot = inspector.register(&Target {
-            pid_ns_inode: created.pid_ns_inode,
-            upper_dir: launch.dir.upper(),
-        });
-        let slot = slot.map_err(|e| HostError::caused_by(e).context("observing the sandbox"))?;
-        inspector.note_init(slot, created.init_pid as u32);
-        Ok(ObservedContainer {
-            id: launch.id,
-            name: launch.name.clone(),
-            init_pid: created.init_pid as u32,
-            dir: launch.dir.clone(),
-            disk: match self.service {
-                Some(_) => None,
-                None => self.host.watched_disks.add(&launch.name, launch.dir)?,
-            },
-            early_changes: None,
-            image: launch.image,
-            pristine: None,
-            observed: Registration { inspector, slot },
-            index: None,
-            committed_index: None,
-            ignored: None,
-            large_files: None,
-            baseline: Baseline::default(),
-            mark: Default::default(),
-            watched_dump: None,
-            pages: Arc::default(),
-        })
-    }
-
-    /// The runtime writes these by itself only into an empty upper.
-    async fn write_first_files(&self) -> Result<()> {
-        let (resources, launch) = (self.host.runtime.resources(), self.launch);
-        let files = FirstFiles::new(&launch.spec.hostname, launch.spec.network);
-        let written = resources.edit_files(&launch.name, move |root, _| files.write(root, true));
-        Ok(written.await??)
-    }
-
-    /// Updates the files that an earlier release has written into the sandbox.
-    async fn update_released_files(&self) {
-        let (runtime, launch) = (&self.host.runtime, self.launch);
-        let updated = runtime.resources().edit_files(&launch.name, |root, _| {
-            update_git_config(root).and(update_library(root))
-        });
-        if let failed @ (Err(_) | Ok(Err(_))) = updated.await {
-            tracing::warn!(sandbox = %launch.sandbox, ?failed, "cannot update files in /etc");
+    fn join_members(&self, files: SandboxFiles, members: Vec<ObservedMember>) -> ObservedSandbox {
+        ObservedSandbox {
+            host: self.host.clone(),
+            claim: self.launch.name.clone(),
+            layout: self.layout.clone(),
+            files,
+            members,
+            group_images: None,
         }
     }
 
-    /// Comes after all writes of the host, and before the programs of a new container run.
-    pub(super) async fn reserve_inodes(&self) -> Result<()> {
-        let disk = self.launch.dir.disk();
-        tasks::spawn_blocking(move || disk.reserve_inodes()).await?
-    }
-
-    pub(super) fn build_init_client(&self) -> Result<InitClient> {
-        let (runtime, launch) = (&self.host.runtime, self.launch);
-        Ok(runtime.build_init_client(&launch.name, &launch.init_key)?)
-    }
-
-    pub(super) fn build_instance(&self, running: &ObservedContainer) -> Container {
-        let (runtime, launch) = (&self.host.runtime, self.launch);
-        let due_memory_limit = runtime.resources().read_due_memory_limit(&launch.name);
-        Container {
-            due_memory_limit: due_memory_limit.into(),
-            runtime: runtime.clone(),
-            name: launch.name.clone(),
-            init_pid: running.init_pid,
-            dir: launch.dir.clone(),
-            root: match self.service {
-                Some(service) => launch.dir.roots().join(service),
-                None => launch.dir.merged(),
-            },
+    fn hand_over(&self, starters: &[MemberStarter<'_>], all: ObservedSandbox) -> Result<Started> {
+        let runtime = &self.host.runtime;
+        let mut members = Vec::new();
+        let mut containers = Vec::new();
+        for (position, (starter, own)) in starters.iter().zip(&all.members).enumerate() {
+            let container = Arc::new(Container {
+                resources: runtime.resources().clone(),
+                name: own.name.clone(),
+                init_pid: own.init_pid,
+                root: self.launch.dir.locate_root(own.service.as_deref()),
+                due_memory_limit: runtime.resources().read_due_memory_limit(&own.name).into(),
+            });
+            members.push(Member {
+                service: own.service.clone(),
+                is_default: position == self.layout.find_default(),
+                init: runtime.build_init_client(&own.name, &starter.member.init_key)?,
+                inside: container.clone(),
+            });
+            containers.push(container);
         }
-    }
-
-    fn hand_over(&self, running: ObservedContainer) -> Result<Started> {
-        let pristine = running.pristine.as_ref().map(serde_json::to_value);
+        let pristine = all.members.iter().find_map(|own| own.pristine.as_ref());
+        let pristine = pristine.map(serde_json::to_value).transpose();
         Ok(Started {
-            init: self.build_init_client()?,
-            pristine: pristine.transpose().map_err(HostError::caused_by)?,
+            instance: Arc::new(ContainerInstance::new(&all, members, containers)),
+            capturer: Box::new(ContainerCapturer::new(self.launch.id, all)),
+            pristine: pristine.map_err(HostError::caused_by)?,
             identity_lost: None,
             programs_at_risk: None,
-            instance: Arc::new(self.build_instance(&running)),
-            capturer: Box::new(ContainerCapturer::new(self.host.clone(), running)),
         })
     }
-}
-
-/// Adds to the error of a process restore how this host differs from that of the dump.
-fn explain_differences(e: HostError, from: &Compat, here: &Compat) -> HostError {
-    let other_cpu = here.cpu_flags != from.cpu_flags;
-    if (&here.kernel, &here.criu) == (&from.kernel, &from.criu) && !other_cpu {
-        return e;
-    }
-    e.context(format!(
-        "they were dumped on kernel {} with CRIU {}, this host has kernel {} with CRIU {}{}",
-        from.kernel,
-        from.criu,
-        here.kernel,
-        here.criu,
-        if other_cpu { " and another CPU" } else { "" }
-    ))
 }

@@ -32,17 +32,24 @@ pub(super) fn start_chores(host: &Arc<Host>) {
     tasks::spawn(keep_moving_sandboxes(host.clone()));
     tasks::spawn(keep_expiring(host.clone()));
     tasks::spawn(keep_sharing_disk_space(host.clone()));
-    tasks::spawn(keep_retrying_failures(host.clone()));
+    tasks::spawn(keep_retrying_deletions(host.clone()));
+    tasks::spawn(keep_retrying_comebacks(host.clone()));
     tasks::spawn(keep_evicting_images(host.clone()));
     tasks::spawn(keep_removing_layers(host.clone()));
     tasks::spawn(return_freed_memory());
     host.backends.start_maintenance();
 }
 
-async fn keep_retrying_failures(host: Arc<Host>) {
+async fn keep_retrying_deletions(host: Arc<Host>) {
     loop {
         tokio::time::sleep(RETRY_INTERVAL).await;
         delete_unfinished(&host).await;
+    }
+}
+
+async fn keep_retrying_comebacks(host: Arc<Host>) {
+    loop {
+        tokio::time::sleep(RETRY_INTERVAL).await;
         retry_comebacks(&host).await;
     }
 }

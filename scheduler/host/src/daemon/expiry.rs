@@ -38,14 +38,7 @@ const STALL: Duration = Duration::from_secs(3);
 const PARALLEL_EXPIRIES: usize = 8;
 
 pub(super) async fn keep_expiring(host: Arc<Host>) {
-    let mut watcher = Watcher {
-        host,
-        watch: ExpiryWatch::default(),
-        lifetimes: HashMap::new(),
-        listed_at: None,
-        expiries: JoinSet::new(),
-        slots: Arc::new(Semaphore::new(PARALLEL_EXPIRIES)),
-    };
+    let mut watcher = Watcher::new(host);
     let (mut pause, mut durations) = (SHORTEST_PAUSE, [Duration::ZERO; 2]);
     loop {
         let before_pause = lease::now();
@@ -78,7 +71,7 @@ pub(super) async fn keep_expiring(host: Arc<Host>) {
     }
 }
 
-struct Watcher {
+pub(super) struct Watcher {
     host: Arc<Host>,
     watch: ExpiryWatch,
     /// By sandbox: the last version of its record, and the lifetime that can end in that version.
@@ -91,6 +84,27 @@ struct Watcher {
 }
 
 impl Watcher {
+    pub(super) fn new(host: Arc<Host>) -> Self {
+        Self {
+            host,
+            watch: ExpiryWatch::default(),
+            lifetimes: HashMap::new(),
+            listed_at: None,
+            expiries: JoinSet::new(),
+            slots: Arc::new(Semaphore::new(PARALLEL_EXPIRIES)),
+        }
+    }
+
+    /// Takes one listing that follows the last by `passed`, and waits for its expiries.
+    #[cfg(test)]
+    pub(super) async fn look_after(&mut self, passed: Duration) {
+        let sightings = self.list_sightings().await.unwrap().unwrap();
+        self.expire_due(&sightings, Some(passed));
+        while let Some(ended) = self.expiries.join_next().await {
+            assert_eq!(ended.unwrap(), None);
+        }
+    }
+
     /// Lists the sandboxes that can expire. Returns `None` if another host watches.
     async fn list_sightings(&mut self) -> Result<Option<Vec<Sighting>>> {
         if !self.is_responsible().await? {
@@ -117,7 +131,7 @@ impl Watcher {
             }));
             // A host without a cluster lists from memory, and has no other way to learn of them.
             if let Some(sandbox) = self.host.sandboxes.get(id) {
-                sandbox.learn_labels(stored);
+                sandbox.settings.learn_labels(stored);
             }
         }
         Ok(Some(sightings))
@@ -190,7 +204,10 @@ async fn expire_sandbox(host: &Host, expired: &Sighting) -> Result<(), String> {
     let api = HostClient::on_socket(&host.config.socket).with_header(ACTOR, OWN_ACTOR);
     let (id, name, lifetime) = (expired.id.to_string(), &record.name, expired.lifetime);
     let known = host.sandboxes.get(expired.id);
-    let labels = known.map_or_else(|| record.labels.clone(), |sandbox| sandbox.labels());
+    let labels = known.map_or_else(
+        || record.labels.clone(),
+        |sandbox| sandbox.settings.labels(),
+    );
     let done = match lifetime.on_expiry {
         OnExpiry::Sleep => api.ask(&calls::put_to_sleep(&id)).await.map(drop),
         OnExpiry::Remove => api.ask(&calls::remove_sandbox(&id, true)).await,

@@ -14,6 +14,8 @@ pub mod startup;
 pub mod stop;
 mod store_connection;
 mod succession;
+#[cfg(test)]
+mod tests;
 mod unused_store;
 mod upgrade;
 mod upkeep;

@@ -8,7 +8,9 @@ use std::time::Instant;
 use axum::serve::Listener;
 use tidepool_basics::tasks;
 use tidepool_outbound::Outbound;
+use tidepool_proto::manifest::Compat;
 use tidepool_proto::{DomainId, DomainKey};
+use tidepool_runtime::Shortcuts;
 use tidepool_store_node::Node;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::unbounded_channel;
@@ -47,6 +49,7 @@ use crate::error::{Context, HostError, Result};
 use crate::events::EventLog;
 use crate::events::webhook::Webhook;
 use crate::host::Host;
+use crate::images::Images;
 use crate::images::dirs::ImageForm;
 use crate::images::setup::open_images;
 use crate::kubernetes::KubernetesNode;
@@ -75,6 +78,32 @@ use crate::vm::host::{VmHost, VmSetup};
 /// Starts the daemon and takes over the sandboxes that run on this host. With `--listen`, also
 /// returns the listener for other hosts and users.
 pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsListener>)> {
+    start_daemon_on(config, open_machinery).await
+}
+
+/// The parts of a host that its back ends rest on.
+pub(super) struct Foundation {
+    config: Config,
+    pub(super) state: StateDir,
+    limits: Limits,
+    pub(super) store: Store,
+    disks: Arc<Disks>,
+    teams: Arc<Teams>,
+    outbound: Outbound,
+}
+
+/// The back ends, and the parts of a host that depend on their trials of this machine.
+pub(super) struct Machinery {
+    pub(super) backends: Backends,
+    pub(super) images: Arc<Images>,
+    pub(super) compat: Compat,
+}
+
+/// As [`start_daemon`], with the back ends that `open` makes. It may add warnings.
+pub(super) async fn start_daemon_on(
+    config: Config,
+    open: impl AsyncFnOnce(&Foundation, &mut Vec<String>) -> Result<Machinery>,
+) -> Result<(Arc<Daemon>, Option<TlsListener>)> {
     let domain: DomainId = config
         .domain
         .parse()
@@ -95,15 +124,10 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
 
     let key = adopt_imported_key(&state, &store.client, &domain, key, &mut warnings).await?;
 
-    let context = build_context(
-        config,
-        state,
-        &store,
-        (domain.clone(), key),
-        &outbound,
-        &mut warnings,
-    );
-    let mut context = context.await?;
+    let models = ModelAccess::new(&config.models, &outbound)?;
+    let foundation = Foundation::open(config, state, &store, (domain.clone(), key), &outbound)?;
+    let machinery = open(&foundation, &mut warnings).await?;
+    let mut context = foundation.build_context(machinery, models)?;
     for warning in &warnings {
         tracing::warn!("{warning}");
     }
@@ -191,62 +215,108 @@ async fn start_tls(
     TlsListener::start(listener, admission)
 }
 
-/// Builds the parts that all sandboxes share, as for a host that is alone.
-async fn build_context(
-    config: Config,
-    state: StateDir,
-    connection: &StoreConnection,
-    (domain, key): (DomainId, DomainKey),
-    outbound: &Outbound,
-    warnings: &mut Vec<String>,
-) -> Result<HostContext> {
-    let models = ModelAccess::new(&config.models, outbound)?;
-    let machine = Machine::read(state.root())?;
-    let limits = Limits::choose(&config.limits, machine, config.store.is_empty());
-    tracing::info!(?limits, "limits of this host");
-    let cache = match limits.chunk_cache_bytes {
-        0 => None,
-        bytes => Some(Arc::new(ChunkCache::open(&state.chunks(), bytes)?)),
-    };
-    let engine = Arc::new(Engine::new());
-    let store = Store {
-        client: connection.client.clone(),
-        own_node: connection.node.as_ref().map(Node::body_reader),
-        domain,
-        key,
-        cache,
-        engine: engine.clone(),
-        unsealed: Arc::default(),
-        used_keys: Arc::default(),
-        rescuer: None,
-    };
-    // First: the processes that the runtime has to end may be waiting for their disks.
-    let disks = Arc::new(Disks::open(&state, &limits, &store)?);
-    let runtime = start_runtime(&config, &state, &limits, cgroup_parent(&state), warnings).await?;
+impl Foundation {
+    fn open(
+        config: Config,
+        state: StateDir,
+        connection: &StoreConnection,
+        (domain, key): (DomainId, DomainKey),
+        outbound: &Outbound,
+    ) -> Result<Self> {
+        let machine = Machine::read(state.root())?;
+        let limits = Limits::choose(&config.limits, machine, config.store.is_empty());
+        tracing::info!(?limits, "limits of this host");
+        let cache = match limits.chunk_cache_bytes {
+            0 => None,
+            bytes => Some(Arc::new(ChunkCache::open(&state.chunks(), bytes)?)),
+        };
+        let store = Store {
+            client: connection.client.clone(),
+            own_node: connection.node.as_ref().map(Node::body_reader),
+            domain,
+            key,
+            cache,
+            engine: Arc::new(Engine::new()),
+            unsealed: Arc::default(),
+            used_keys: Arc::default(),
+            rescuer: None,
+        };
+        Ok(Self {
+            // Before the back ends: the processes that they have to end may wait for their disks.
+            disks: Arc::new(Disks::open(&state, &limits, &store)?),
+            teams: Teams::start(&store),
+            outbound: outbound.clone(),
+            config,
+            state,
+            limits,
+            store,
+        })
+    }
+
+    pub(super) fn open_images(&self, shortcuts: &Shortcuts) -> Result<Arc<Images>> {
+        let fetch = self.config.image_fetch;
+        let images = open_images(
+            (self.config.registries.to_settings(&self.outbound), fetch),
+            shortcuts,
+            &self.state,
+            (&self.store, &self.teams),
+            &self.disks.trash,
+        )?;
+        if fetch == ImageFetch::Used && images.local.form() != ImageForm::Lazy {
+            tracing::warn!(
+                "this host lacks the shortcut lazy-images, so it fetches used images whole"
+            );
+        }
+        Ok(Arc::new(images))
+    }
+
+    /// Builds the parts that all sandboxes share, as for a host that is alone.
+    fn build_context(self, machinery: Machinery, models: ModelAccess) -> Result<HostContext> {
+        Ok(HostContext {
+            backends: machinery.backends,
+            events: EventLog::start(self.store.clone(), self.config.choose_host_name()),
+            compat: machinery.compat,
+            comebacks: Comebacks::open(self.state.root().join("comebacks"))?,
+            images: machinery.images,
+            models,
+            teams: self.teams,
+            outbound: self.outbound,
+            roots: Default::default(),
+            futile_wait: Default::default(),
+            refuses_large_turns: Default::default(),
+            lease: None,
+            room: Room::start(&cgroup_parent(&self.state), self.limits.usable_memory_bytes)?,
+            engine: self.store.engine.clone(),
+            store: self.store,
+            limits: self.limits,
+            disks: self.disks,
+            state: self.state,
+            config: self.config,
+        })
+    }
+}
+
+/// Opens the back ends of containers and of microVMs.
+async fn open_machinery(foundation: &Foundation, warnings: &mut Vec<String>) -> Result<Machinery> {
+    let Foundation {
+        config,
+        state,
+        limits,
+        store,
+        disks,
+        ..
+    } = foundation;
+    let runtime = start_runtime(config, state, limits, cgroup_parent(state), warnings).await?;
     let resources = runtime.resources().clone();
     let lazy_files_from = prove_lazy_files(resources.shortcuts()).then_some(config.lazy_files_from);
-    let memory = ProcessMemory::open(&state, &limits, &disks, &store, &runtime).await?;
-    let (registries, shortcuts) = (
-        config.registries.to_settings(outbound),
-        resources.shortcuts(),
-    );
-    let teams = Teams::start(&store);
-    let images = Arc::new(open_images(
-        (registries, config.image_fetch),
-        shortcuts,
-        &state,
-        (&store, &teams),
-        &disks.trash,
-    )?);
-    if config.image_fetch == ImageFetch::Used && images.local.form() != ImageForm::Lazy {
-        tracing::warn!("this host lacks the shortcut lazy-images, so it fetches used images whole");
-    }
+    let memory = ProcessMemory::open(state, limits, disks, store, &runtime).await?;
+    let images = foundation.open_images(resources.shortcuts())?;
     let compat = read_compat(runtime.capabilities())?;
-    let inspector = load_inspector(&config, warnings)?;
+    let inspector = load_inspector(config, warnings)?;
     prove_changed_ranges(&runtime, &inspector);
-    let vms: Result<Box<dyn Backend>, String> = match VmSetup::find(&config).await {
+    let vms: Result<Box<dyn Backend>, String> = match VmSetup::find(config).await {
         Ok(setup) => Ok(Box::new(VmBackend(
-            VmHost::open(setup, (&config, &state), &resources, &store, &disks)?.into(),
+            VmHost::open(setup, (config, state), &resources, store, disks)?.into(),
         ))),
         Err(why) if config.isolation.is_container() => Err(why),
         Err(why) => return Err(HostError::invalid(format!("--isolation vm: {why}"))),
@@ -260,34 +330,19 @@ async fn build_context(
         store: store.clone(),
         images: images.clone(),
         disks: disks.clone(),
-        limits,
-        outbound: outbound.clone(),
+        limits: *limits,
+        outbound: foundation.outbound.clone(),
         staging_dir: state.sandboxes(),
         lazy_memory_from: config.lazy_memory_from,
         lazy_files_from,
         watched_disks: Default::default(),
         spares: Default::default(),
     });
-    Ok(HostContext {
-        backends: Backends::new(resources, Box::new(ContainerBackend(containers)), vms),
-        events: EventLog::start(store.clone(), config.choose_host_name()),
-        compat,
-        comebacks: Comebacks::open(state.root().join("comebacks"))?,
+    let backends = Backends::new(resources, Box::new(ContainerBackend(containers)), vms);
+    Ok(Machinery {
+        backends,
         images,
-        models,
-        teams,
-        outbound: outbound.clone(),
-        roots: Default::default(),
-        futile_wait: Default::default(),
-        refuses_large_turns: Default::default(),
-        lease: None,
-        room: Room::start(&cgroup_parent(&state), limits.usable_memory_bytes)?,
-        store,
-        engine,
-        limits,
-        disks,
-        state,
-        config,
+        compat,
     })
 }
 
@@ -363,7 +418,7 @@ async fn join_cluster(host: &Arc<Host>, membership: &Arc<Membership>) -> Result<
 
 /// Returns the control group of this daemon's sandboxes. Each state directory has its own, so that
 /// two daemons of one machine never meet.
-fn cgroup_parent(state: &StateDir) -> String {
+pub(super) fn cgroup_parent(state: &StateDir) -> String {
     let tag = blake3::hash(state.root().as_os_str().as_encoded_bytes()).to_hex();
     format!("tidepool-{}", &tag[..8])
 }

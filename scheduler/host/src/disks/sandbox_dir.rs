@@ -30,8 +30,18 @@ impl SandboxDir {
     }
 
     /// The directory in which a back end may mount the root of each service of a group.
-    pub(crate) fn roots(&self) -> PathBuf {
+    fn roots(&self) -> PathBuf {
         self.0.join("roots")
+    }
+
+    /// Returns the directory with the own files of a service, or of a sandbox without services.
+    pub(crate) fn locate_upper(&self, service: Option<&str>) -> PathBuf {
+        service.map_or_else(|| self.upper(), |service| self.upper().join(service))
+    }
+
+    /// Returns the mount point of the root that belongs to [`Self::locate_upper`].
+    pub(crate) fn locate_root(&self, service: Option<&str>) -> PathBuf {
+        service.map_or_else(|| self.merged(), |service| self.roots().join(service))
     }
 
     fn list_roots(&self) -> Vec<PathBuf> {

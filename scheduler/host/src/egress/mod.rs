@@ -44,7 +44,7 @@ impl RunningEgress {
         }
         let (store, id) = (&host.store, sandbox.id);
         let ((_, record), entries, transaction) = tokio::try_join!(
-            sandbox.load_record(store),
+            sandbox.in_store(store).load_record(),
             store.list_entries(id),
             store.find_transaction(id)
         )?;

@@ -70,7 +70,7 @@ pub(crate) async fn install_authority(
         &blake3::hash(certificate.as_bytes()).to_hex()[..8]
     );
     for member in running.list_members() {
-        if !member.instance.has_file(&path).await {
+        if !member.inside.has_file(&path).await {
             install_certificate(
                 host,
                 sandbox,

@@ -12,6 +12,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::backend::instance::Instance;
 use crate::context::HostContext;
 use crate::sandbox::Sandbox;
+use crate::sandbox::members::find_member;
 use crate::sandbox::record::SandboxRecord;
 
 /// Returns whether a sandbox should have a boot id of its own.
@@ -29,7 +30,7 @@ pub(super) async fn open_envd_port(
     if !is_gateway_record(&record.annotation) {
         return None;
     }
-    let listener = match instance.listen(ENVD_PORT).await {
+    let listener = match find_member(instance, None).inside.listen(ENVD_PORT).await {
         Ok(listener) => listener,
         // A process took the port while no daemon ran. That is no reason to end its sandbox.
         Err(e) => {

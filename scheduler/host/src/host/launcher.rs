@@ -15,7 +15,7 @@ use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::backend::{Adoption, Launch, Staged, Started, VolumeArchive, offer_files_only};
+use crate::backend::{Adoption, Launch, Staged, Started, offer_files_only};
 use crate::context::HostContext;
 use crate::egress::Past;
 use crate::egress::trust::install_authority;
@@ -27,6 +27,7 @@ use crate::progress::Reporter;
 use crate::sandbox::deaths::DeathWatch;
 use crate::sandbox::file_job::discard_job;
 use crate::sandbox::log_keeper::keep_saving_log;
+use crate::sandbox::members::find_member;
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::proxy::{RunningEgress, RunningProxy};
 use crate::sandbox::record::LocalRecord;
@@ -72,16 +73,12 @@ impl Launcher {
         &self,
         sandbox: &Arc<Sandbox>,
         epoch: Epoch,
-        archives: &[VolumeArchive],
         report: &Reporter,
     ) -> Result<RunningSandbox> {
         let _instance = sandbox.lock_instance().await;
         self.require_open()?;
         let local = self.build_fresh_record(sandbox, epoch);
-        let launch = Launch {
-            archives,
-            ..self.describe_launch(sandbox, &local)?
-        };
+        let launch = self.describe_launch(sandbox, &local)?;
         let started = self
             .context
             .backends
@@ -134,8 +131,8 @@ impl Launcher {
             running => running?,
         };
         drop(starting);
-        sandbox.set_identity_lost(identity_lost);
-        sandbox.set_programs_at_risk(programs_at_risk);
+        sandbox.notices.lock().identity_lost = identity_lost;
+        sandbox.notices.lock().programs_at_risk = programs_at_risk;
         if let Some(since_ms) = paused_ms {
             let local = &mut running.local;
             (local.paused, local.paused_ms) = (true, since_ms);
@@ -210,7 +207,7 @@ impl Launcher {
     /// later. Succeeds also if both are gone already.
     pub(crate) async fn tear_down(&self, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
         state.running = None;
-        sandbox.forget_log_segment();
+        sandbox.log_keeper.forget_segment();
         self.ready.free_other_name(sandbox.id);
         let _instance = sandbox.lock_instance().await;
         let name = sandbox.instance_name()?;
@@ -290,7 +287,6 @@ impl Launcher {
             wants_boot_id: wants_boot_id(&sandbox.record),
             is_new_fork: false,
             pristine: local.pristine.as_ref(),
-            archives: &[],
         })
     }
 
@@ -321,8 +317,8 @@ impl Launcher {
             are_jobs_unlisted: false,
             seen_shortages: self.context.room.count_shortages(),
             _pause_mark: None,
+            init: find_member(&*instance, None).init.clone(),
             instance,
-            init: started.init,
             capturer: started.capturer,
             local,
         })

@@ -238,7 +238,8 @@ impl Locator<'_> {
         let sandbox = self.sandboxes.find(which)?;
         if self.membership.is_some() {
             // Another host may have renewed or labelled it. Without the store, the last values do.
-            let _ = tokio::time::timeout(REFRESH_TIME, sandbox.load_record(self.store)).await;
+            let _ = tokio::time::timeout(REFRESH_TIME, sandbox.in_store(self.store).load_record())
+                .await;
         }
         let mut info = self.sandboxes.describe(&sandbox);
         if let Some(membership) = self.membership

@@ -93,7 +93,9 @@ impl Host {
         let host = Arc::downgrade(self);
         self.events.take_labels_from(Box::new(move |id| {
             let sandbox = host.upgrade().and_then(|host| host.sandboxes.get(id));
-            sandbox.map(|sandbox| sandbox.labels()).unwrap_or_default()
+            sandbox
+                .map(|sandbox| sandbox.settings.labels())
+                .unwrap_or_default()
         }));
     }
 

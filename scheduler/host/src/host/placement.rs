@@ -88,7 +88,10 @@ impl Host {
 
     /// Describes a sandbox that is about to be restored from a checkpoint.
     pub(crate) fn describe_stored(&self, sandbox: &Sandbox, manifest: &Manifest) -> Demand {
-        let (limit, processes) = (sandbox.limits().memory_bytes, manifest.processes.as_ref());
+        let (limit, processes) = (
+            sandbox.settings.limits().memory_bytes,
+            manifest.processes.as_ref(),
+        );
         let bytes = processes.map_or(0, |p| p.bytes.min(limit.unwrap_or(u64::MAX)));
         let dumped = processes.filter(|_| self.depends_on_host(sandbox));
         let notes = dumped.and_then(|_| self.store.open_notes(manifest).ok());
@@ -101,13 +104,7 @@ impl Host {
 
     /// Describes a sandbox that runs here with so much memory, for another host.
     pub(crate) async fn describe_running(&self, sandbox: &Sandbox, memory_bytes: u64) -> Demand {
-        let has_processes = match sandbox.instance() {
-            Some(instance) if self.depends_on_host(sandbox) => {
-                let processes = instance.list_processes().await;
-                processes.map_or(true, |all| all.iter().any(|process| process.pid != 1))
-            }
-            _ => false,
-        };
+        let has_processes = self.depends_on_host(sandbox) && has_processes(sandbox).await;
         let disk = sandbox.dir.disk().read_usage().ok().flatten();
         Demand {
             disk_bytes: disk.map_or(0, |disk| disk.used),
@@ -163,6 +160,17 @@ impl Host {
         let placement = (tokio::time::timeout(ADVICE_TIME, asked).await.ok()?.ok()?).pop();
         placement.filter(|placement| !placement.host.is_empty())
     }
+}
+
+/// Returns whether a process besides init may live in any member.
+async fn has_processes(sandbox: &Sandbox) -> bool {
+    for member in sandbox.list_members() {
+        let processes = member.inside.list_processes().await;
+        if processes.map_or(true, |all| all.iter().any(|process| process.pid != 1)) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns whether no command and no agent works in a sandbox.

@@ -161,7 +161,7 @@ impl Registry {
     /// Finds a known sandbox by its name, its id or a unique prefix of the id.
     pub(crate) fn find(&self, which: &str) -> Result<Arc<Sandbox>> {
         let named = self.known.read().list_named(which).into_iter();
-        let rank = |s: &Arc<Sandbox>| (s.init().is_some(), s.record.created_ms);
+        let rank = |s: &Arc<Sandbox>| (s.instance().is_some(), s.record.created_ms);
         if let Some(present) = named.max_by_key(rank) {
             return Ok(present);
         }
@@ -283,7 +283,7 @@ impl Registry {
             {
                 sandbox.learn_record(stored.meta_version, &record);
             }
-            sandbox.learn_labels(stored);
+            sandbox.settings.learn_labels(stored);
             return Ok(Some(sandbox));
         }
         let Some(record) = SandboxRecord::open(store, stored)? else {
@@ -295,7 +295,7 @@ impl Registry {
         let state = TurnState::new(stored.epoch, stored.last_turn);
         let sandbox = self.build_sandbox(stored.id, record, state);
         sandbox.learn_record(stored.meta_version, &sandbox.record);
-        sandbox.learn_labels(stored);
+        sandbox.settings.learn_labels(stored);
         // Another task may have learned it meanwhile. The first one stays.
         let mut known = self.known.write();
         if !known.by_id.contains_key(&stored.id) {

@@ -1,4 +1,5 @@
-//! Volumes and mounted images in a new sandbox. `create.rs` calls this.
+//! The first files of a new sandbox: named volumes, mounted images, and the volumes of a group.
+//! `create.rs` calls this.
 //!
 //! Their directories become the sandbox's first upper, and it starts as from a checkpoint without
 //! processes. See `docs/design/94-volumes.md`.
@@ -7,23 +8,25 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use tidepool_fs::subtree::{MountPoint, Subtree, Totals, build_upper};
+use tidepool_fs::subtree::{MountPoint, Subtree, Totals, TreeAccess, build_upper};
 use tidepool_proto::api::volumes::{AttachedVolume, VolumeAccess, VolumeWriter};
-use tidepool_proto::api::{CreateSandbox, ImageInfo, ResultDurability};
+use tidepool_proto::api::{CreateSandbox, ResultDurability};
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::Verdict;
 use tidepool_proto::{Epoch, GcRound, TreeId, needs};
 use tidepool_runtime::BoundDir;
+use tidepool_scheduler_core::groups::find_default;
 
 use crate::backend::BEFORE_CREATION;
 use crate::egress::trust::install_authority;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
+use crate::operations::groups::volumes::OwnVolumes;
 use crate::progress::Reporter;
 use crate::sandbox::record::SandboxRecord;
 use crate::sandbox::{RunningSandbox, Sandbox};
 use crate::store::checkpoint_notes::CheckpointNotes;
-use crate::volumes::trees::{Pinned, edit_trees, read_trees};
+use crate::volumes::trees::{Pinned, edit_trees_with, read_trees};
 use crate::volumes::{Volumes, describe_second_writer};
 
 const MAX_MOUNTS: usize = 16;
@@ -38,9 +41,18 @@ struct Mount {
 /// The first files of a new sandbox.
 pub(super) struct Attachments {
     mounts: Vec<Mount>,
+    /// In a group, the mounts lie in this service.
+    service: Option<String>,
+    own: Option<StoredVolumes>,
     /// The lowest round of the collection in which one of their sources was in the store.
     round: GcRound,
     upper: Upper,
+}
+
+/// The first files of a group's own volumes.
+struct StoredVolumes {
+    dirs: Vec<(MountPoint, Subtree)>,
+    pinned: Pinned,
 }
 
 struct Upper {
@@ -71,21 +83,28 @@ pub(super) fn check_request(request: &CreateSandbox) -> Result<()> {
 }
 
 impl Attachments {
-    /// Reads the volumes and images of a request. Returns `None` if it has none.
+    /// Reads the volumes and images of a request, and adds them to the record. Returns `None` if the
+    /// sandbox begins with only its images.
     pub(super) async fn prepare(
         host: &Host,
         request: &CreateSandbox,
-        image: &ImageInfo,
+        record: &mut SandboxRecord,
+        own: Option<OwnVolumes>,
         report: &Reporter,
     ) -> Result<Option<Self>> {
-        if !request.has_volumes() {
+        let own = own.filter(|own| !own.list_names().is_empty());
+        if !request.has_volumes() && own.is_none() {
             return Ok(None);
         }
-        let (volumes, mut mounts) = (Volumes(&host.store), Vec::new());
-        let mut round = host
-            .images
-            .load_image_round(&image.name, image.tree)
-            .await?;
+        let images = record.list_images();
+        let mut round = GcRound::NONE;
+        for (name, tree) in &images {
+            round = round.lower(host.images.load_image_round(name, *tree).await?);
+        }
+        let default = (record.spec.group.as_ref()).map_or(0, |plan| find_default(&plan.group));
+        let image = images[default].1;
+        let volumes = Volumes(&host.store);
+        let mut mounts = Vec::new();
         for wanted in &request.volumes {
             let (name, version) = (&wanted.name, volumes.read(&wanted.name).await?);
             let access = match &version.writer {
@@ -112,22 +131,42 @@ impl Attachments {
             mounts.push(Mount::new(&found.name, VolumeAccess::Image, point, files));
         }
         let mut paths = Vec::from_iter(mounts.iter().map(|mount| mount.info.path.clone()));
-        // The path of a host mount may be that of a file, or be refused later.
-        for of_host in &request.mounts {
-            let point = find_point(host, image, &of_host.target).await;
-            paths.push(point.map_or_else(|_| of_host.target.clone(), |point| point.path()));
+        let service = record.choose_service(None)?;
+        let mut others = Vec::from_iter(request.mounts.iter().map(|mount| &mount.target));
+        if let Some(service) = service {
+            others.extend(service.mounts.iter().map(|mount| &mount.target));
+            others.extend(service.tmpfs.iter().map(|tmpfs| &tmpfs.target));
+        }
+        // The path of another mount may be that of a file, or be refused later.
+        for target in others.into_iter().filter(|_| request.has_volumes()) {
+            let point = find_point(host, image, target).await;
+            paths.push(point.map_or_else(|_| target.clone(), |point| point.path()));
         }
         check_overlaps(&paths, mounts.len())?;
-        let upper = store_upper(host, &mounts).await?;
-        Ok(Some(Self {
+        let service = service.map(|service| service.name.clone());
+        let own = match own {
+            Some(own) => Some(store_volumes(host, own).await?),
+            None => None,
+        };
+        if let Some(own) = &own {
+            round = round.lower(own.pinned.round());
+        }
+        let upper = store_upper(host, &mounts, service.as_deref(), own.as_ref()).await?;
+        let attachments = Self {
             mounts,
+            service,
+            own,
             round,
             upper,
-        }))
+        };
+        if request.has_volumes() {
+            attachments.add_to(record)?;
+        }
+        Ok(Some(attachments))
     }
 
     /// Gives a new sandbox its mounts, and a disk that holds their files beyond its limit.
-    pub(super) fn add_to(&self, record: &mut SandboxRecord) -> Result<()> {
+    fn add_to(&self, record: &mut SandboxRecord) -> Result<()> {
         // The order of paths puts a directory before those in it.
         let mut dirs = BTreeMap::new();
         for mount in &self.mounts {
@@ -149,8 +188,9 @@ impl Attachments {
         let (spec, added) = (&mut record.spec, self.upper.totals.count_disk_bytes());
         spec.bound_dirs = dirs.into_iter().map(bind).collect();
         spec.disk_bytes = spec.disk_bytes.map(|limit| limit.saturating_add(added));
-        if !record.needs.iter().any(|need| need == needs::VOLUMES) {
-            record.needs.push(needs::VOLUMES.into());
+        record.add_need(needs::VOLUMES);
+        if self.service.is_some() {
+            record.add_need(needs::GROUP_VOLUMES);
         }
         Ok(record.spec.validate()?)
     }
@@ -202,7 +242,7 @@ impl Attachments {
             let writer = VolumeWriter {
                 sandbox: sandbox.record.name.clone(),
                 id: sandbox.id,
-                path: mount.info.path.clone(),
+                path: mount.locate(self.service.as_deref()).path(),
             };
             let files = Volumes(&host.store).claim(&mount.info.name, &writer);
             let files = files.await?;
@@ -210,7 +250,8 @@ impl Attachments {
             mount.files = files;
         }
         if is_outdated {
-            self.upper = store_upper(host, &self.mounts).await?;
+            let service = self.service.as_deref();
+            self.upper = store_upper(host, &self.mounts, service, self.own.as_ref()).await?;
         }
         Ok(())
     }
@@ -223,20 +264,43 @@ impl Mount {
         Self { info, point, files }
     }
 
+    /// Returns its place among all files of the sandbox.
+    fn locate(&self, service: Option<&str>) -> MountPoint {
+        match service {
+            Some(service) => self.point.clone().below(service),
+            None => self.point.clone(),
+        }
+    }
+
     fn is_written(&self) -> bool {
         self.info.access == VolumeAccess::Write
     }
 }
 
+/// This is an edit of its own, because an edit cannot read the chunks that it has made.
+async fn store_volumes(host: &Host, own: OwnVolumes) -> Result<StoredVolumes> {
+    let (dirs, pinned) = edit_trees_with(&host.store, move |access| own.load(access)).await?;
+    Ok(StoredVolumes { dirs, pinned })
+}
+
 /// An empty volume that the sandbox writes begins with the files of the image, as under Docker.
-async fn store_upper(host: &Host, mounts: &[Mount]) -> Result<Upper> {
+async fn store_upper(
+    host: &Host,
+    mounts: &[Mount],
+    service: Option<&str>,
+    own: Option<&StoredVolumes>,
+) -> Result<Upper> {
     let choose_files = |mount: &Mount| match mount.files.clone() {
-        files if mount.is_written() => (mount.point.clone(), mount.point.fill_if_empty(files)),
-        files => (mount.point.clone(), files),
+        files if mount.is_written() => (mount.locate(service), mount.point.fill_if_empty(files)),
+        files => (mount.locate(service), files),
     };
-    let dirs = Vec::from_iter(mounts.iter().map(choose_files));
-    let built = edit_trees(&host.store, move |access| build_upper(access, &dirs));
-    let ((tree, totals), pinned) = built.await.context("reading the volumes")?;
+    let mut dirs = Vec::from_iter(mounts.iter().map(choose_files));
+    dirs.extend(own.iter().flat_map(|own| own.dirs.clone()));
+    let build = move |access: &mut TreeAccess<'_>| {
+        let built = build_upper(access, &dirs).map_err(HostError::from);
+        built.context("reading the volumes")
+    };
+    let ((tree, totals), pinned) = edit_trees_with(&host.store, build).await?;
     Ok(Upper {
         tree,
         totals,
@@ -244,14 +308,14 @@ async fn store_upper(host: &Host, mounts: &[Mount]) -> Result<Upper> {
     })
 }
 
-async fn find_point(host: &Host, image: &ImageInfo, path: &str) -> Result<MountPoint> {
+async fn find_point(host: &Host, image: TreeId, path: &str) -> Result<MountPoint> {
     let refuse = |why: &str| HostError::invalid(format!("cannot mount at \"{path:.300}\": {why}"));
     if !path.starts_with('/') {
         return Err(refuse("the path is not absolute"));
     }
-    let (tree, own) = (image.tree, path.to_owned());
+    let own = path.to_owned();
     let point = read_trees(&host.store, move |source| {
-        MountPoint::resolve(source, tree, &own)
+        MountPoint::resolve(source, image, &own)
     });
     let point = point.await.context("finding the place of a mount")?;
     if point.path().matches('/').count() > MAX_DEPTH {

@@ -167,7 +167,10 @@ async fn save_input(
             is_whole: true,
             ..FinishedCommand::of_work(generate_key("checkpoint"), "(checkpoint)".into())
         };
-        sandbox.end_turn(&host, &mut state, turn, None).await?;
+        sandbox
+            .turns(&host)
+            .end_turn(&mut state, turn, None)
+            .await?;
     }
     Ok(())
 }

@@ -29,7 +29,7 @@ pub(crate) async fn take_checkpoint(
         is_whole: true,
         ..FinishedCommand::new(generate_key("checkpoint"), "(checkpoint)".into())
     };
-    sandbox.end_turn(host, state, turn, None).await
+    sandbox.turns(host).end_turn(state, turn, None).await
 }
 
 /// Returns the newest checkpoint of a sandbox, after taking one if it runs here.
@@ -42,7 +42,7 @@ pub(crate) async fn take_newest_checkpoint(
     if matches!(state, SandboxState::Running | SandboxState::Paused) {
         report.progress("taking a checkpoint", 0, None);
         checkpoint_now(host, sandbox).await?;
-    } else if let Some(newest) = sandbox.load_newest_if_journaled(host).await?
+    } else if let Some(newest) = sandbox.turns(host).load_newest_if_journaled().await?
         && newest.rerun().is_some()
     {
         let (name, turn) = (&sandbox.record.name, newest.turn);

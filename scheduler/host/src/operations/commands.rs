@@ -73,7 +73,7 @@ async fn list_running_jobs(sandbox: &Sandbox) -> Result<Vec<(Member, JobInfo)>> 
 
 /// Describes jobs of one container that no request follows, after a restore or a daemon's restart.
 async fn describe_detached(sandbox: &Sandbox, jobs: &[(Member, JobInfo)]) -> Result<Vec<ExecInfo>> {
-    let processes = jobs[0].0.instance.list_processes().await?;
+    let processes = jobs[0].0.inside.list_processes().await?;
     let describe = |(member, job): &(Member, JobInfo)| {
         let process = processes.iter().find(|p| p.pid == job.pid)?;
         let line = match &process.argv[..] {

@@ -14,10 +14,11 @@ use tidepool_proto::ids::valid_label;
 use tidepool_proto::labels::check_labels;
 use tidepool_proto::placement::Demand;
 use tidepool_proto::teams::{find_team, strip_team};
-use tidepool_proto::{ErrorKind, SandboxId, TurnNo, needs};
+use tidepool_proto::{ErrorKind, RefusalReason, SandboxId, TurnNo, needs};
 use tidepool_runtime::{HostMount, Network, SandboxSpec};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 
+use crate::backend::abilities::check_parts;
 use crate::clock::now_ms;
 use crate::error::{HostError, Result, chain};
 use crate::host::Host;
@@ -67,15 +68,13 @@ pub(crate) async fn create_sandbox(
     };
     let workdir = Some(request.cwd.as_ref().unwrap_or(&image.cwd).clone());
     let workdir = workdir.filter(|dir| dir.len() > 1);
-    let mut attachments = Attachments::prepare(host, &request, &image, &report).await?;
     let policy = request.egress.clone();
-    let mut record = build_record(host, request, image, origin, team.as_ref())?;
-    if let Some(attachments) = &attachments {
-        attachments.add_to(&mut record)?;
-    }
+    let mut record = build_record(host, request.clone(), image, origin, team.as_ref())?;
     join_team(&mut record, team.as_ref());
-    let archives = group.map(|group| group.complete_record(&mut record, team.as_ref()));
-    let archives = archives.transpose()?.unwrap_or_default();
+    let own = group.map(|group| group.complete_record(host, &mut record, team.as_ref()));
+    let attachments = Attachments::prepare(host, &request, &mut record, own.transpose()?, &report);
+    let mut attachments = Box::pin(attachments).await?;
+    check_parts(&record.name, &record.spec, &record.volumes)?;
     add_need(host, &mut record)?;
     if let Some(policy) = policy {
         apply_policy(host, &mut record, policy).await?;
@@ -98,11 +97,7 @@ pub(crate) async fn create_sandbox(
         let epoch = state.epoch;
         let running = match &mut attachments {
             Some(mounts) => Box::pin(mounts.start(host, &sandbox, epoch, &report)).await,
-            None => {
-                host.launcher
-                    .start_fresh(&sandbox, epoch, &archives, &report)
-                    .await
-            }
+            None => host.launcher.start_fresh(&sandbox, epoch, &report).await,
         };
         let running = state.running.insert(running?);
         if let Some(dir) = &workdir {
@@ -116,7 +111,10 @@ pub(crate) async fn create_sandbox(
             rests_on: attachments.as_ref().map(Attachments::round),
             ..FinishedCommand::new("create".into(), String::new())
         };
-        sandbox.end_turn(host, &mut state, creation, None).await
+        sandbox
+            .turns(host)
+            .end_turn(&mut state, creation, None)
+            .await
     };
     if let Err(e) = started.await {
         discard_sandbox(host, &sandbox, &mut state).await;
@@ -204,9 +202,7 @@ pub(crate) async fn admit_to_team(host: &Host, name: &str) -> Result<Option<Team
 pub(crate) fn join_team(record: &mut SandboxRecord, team: Option<&TeamSettings>) {
     let Some(team) = team else { return };
     limit_cpus(&mut record.spec, team);
-    if !record.needs.iter().any(|need| need == needs::TEAMS) {
-        record.needs.push(needs::TEAMS.into());
-    }
+    record.add_need(needs::TEAMS);
 }
 
 /// A repeated request must find its sandbox, even if that one has used up the quota.
@@ -280,8 +276,8 @@ pub(crate) async fn register_name(
             {
                 tracing::debug!(sandbox = %id, error = %e, "cannot forget an assignment");
             }
-            let why = chain(&e);
-            if e.kind() == ErrorKind::Conflict && why.contains("has the name") {
+            if e.reason() == Some(RefusalReason::NameTaken) {
+                let why = chain(&e);
                 return Err(HostError::conflict(format!(
                     "{why}; choose another name, or remove that sandbox and forget its checkpoints"
                 )));

@@ -70,9 +70,7 @@ pub(crate) async fn apply_policy(
     if !policy.repeatable.is_empty() {
         record.needs.push(needs::REPEATABLE_WRITES.into());
     }
-    if !record.needs.iter().any(|need| need == needs::EGRESS) {
-        record.needs.push(needs::EGRESS.into());
-    }
+    record.add_need(needs::EGRESS);
     let (authority, later_secrets) = match record.egress.take() {
         Some(inherited) => (inherited.authority, inherited.later_secrets),
         None => (
@@ -96,7 +94,7 @@ pub(crate) async fn inherit_policy(
     fork: &mut SandboxRecord,
 ) -> Result<()> {
     if parent.record.egress.is_some() {
-        fork.egress = parent.load_record(&host.store).await?.1.egress;
+        fork.egress = parent.in_store(&host.store).load_record().await?.1.egress;
     }
     let has_network = fork.spec.network != Network::None;
     let inherited = fork.egress.as_ref().map(|egress| egress.policy.clone());
@@ -156,7 +154,7 @@ pub(crate) fn describe_unfiltered(sandbox: &Sandbox) -> HostError {
 }
 
 pub(crate) async fn show_policy(host: &Host, sandbox: &Sandbox) -> Result<EgressPolicy> {
-    let egress = sandbox.load_record(&host.store).await?.1.egress;
+    let egress = sandbox.in_store(&host.store).load_record().await?.1.egress;
     Ok(egress.ok_or_else(|| describe_unfiltered(sandbox))?.policy)
 }
 
@@ -183,7 +181,7 @@ pub(crate) async fn change_policy(
     let state = sandbox.lock_turn_state().await;
     let running = state.running.as_ref().and_then(|r| r.egress.as_ref());
     let (rules, later_secrets) = loop {
-        let (mut stored, mut record) = sandbox.load_record(&host.store).await?;
+        let (mut stored, mut record) = sandbox.in_store(&host.store).load_record().await?;
         let egress = record
             .egress
             .as_mut()

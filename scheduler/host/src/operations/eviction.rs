@@ -151,7 +151,7 @@ async fn commit_incidents(host: &Host, sandbox: &Sandbox, state: &mut TurnState)
     let mut record = build_host_record(turn, &key, text, Verdict::Clean, newest.checkpoint);
     record.evidence.add_incidents(&state.list_untold());
     record.conversation.unseen_from = newest.conversation.unseen_from;
-    sandbox.commit_record(host, state, &record).await
+    sandbox.turns(host).commit_record(state, &record).await
 }
 
 /// Freezes a sandbox until `release`. Its state stays locked, so its commands and turns wait.
@@ -166,7 +166,7 @@ pub(crate) async fn hold_sandbox(
     let Ok(running) = sandbox.active_here(&mut state) else {
         return;
     };
-    if let Err(error) = sandbox.freeze_instance(&host, running).await {
+    if let Err(error) = sandbox.turns(&host).freeze_instance(running).await {
         tracing::warn!(sandbox = %sandbox.record.name, %error, "cannot freeze a growing sandbox");
         return;
     }

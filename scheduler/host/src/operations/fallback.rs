@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use tidepool_proto::api::{RestoreInfo, RestoreRequest};
 use tidepool_proto::{ErrorKind, SandboxId};
 
-use crate::backend::FILES_ONLY_OFFER;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::restore::Restore;
@@ -52,7 +51,7 @@ pub(crate) async fn revive_or_keep_files(
                     && sandbox.record.accept_files
                     && !host.disks.space.is_short()? =>
             {
-                reason = e.message.replace(FILES_ONLY_OFFER, "");
+                reason = e.describe_cause().to_owned();
             }
             restored => return restored,
         }
@@ -65,6 +64,7 @@ pub(crate) async fn revive_or_keep_files(
         "cannot restore processes, restored the files alone"
     );
     let whole = restored.checkpoint.short();
-    sandbox.set_processes_lost(Some(format!("{reason}; checkpoint {whole} still has them")));
+    sandbox.notices.lock().processes_lost =
+        Some(format!("{reason}; checkpoint {whole} still has them"));
     Ok(restored)
 }

@@ -154,7 +154,8 @@ impl Files {
         }
         turn.content = Some(digest).filter(|_| !query.key.is_empty());
         self.sandbox
-            .end_turn(&self.host, state, turn, Some(boundary))
+            .turns(&self.host)
+            .end_turn(state, turn, Some(boundary))
             .await?;
         Ok(written)
     }

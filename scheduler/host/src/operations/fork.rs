@@ -14,6 +14,7 @@ use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tidepool_store_client::Commit;
 
 use crate::backend::Staged;
+use crate::backend::abilities::check_parts;
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
@@ -36,6 +37,7 @@ use crate::operations::repeated::{
 use crate::operations::restore::incidents::describe_lost_processes;
 use crate::operations::verification::verify_checkpoint;
 use crate::progress::Reporter;
+use crate::sandbox::limits::{check_cpu_shares, read_limits};
 use crate::sandbox::origin::Origin;
 use crate::sandbox::record::SandboxRecord;
 use crate::sandbox::restore_plan::RestorePlan;
@@ -101,7 +103,7 @@ pub(crate) async fn fork_sandbox(
         Ok(fork) => fork,
         Err(e) => {
             if let Some((claim, _)) = ready {
-                host.ready.replace(&claim, &parent);
+                host.ready.order_again(&claim, &parent);
             }
             // The name may be taken by an earlier try of this request. Otherwise this fails.
             let made = find_made(host, &request.name, origin.as_ref(), e).await?;
@@ -244,13 +246,14 @@ async fn prepare_fork(
     team: Option<&TeamSettings>,
 ) -> Result<(RestorePlan, SandboxRecord)> {
     // Another host may have resized the parent.
-    parent.load_record(&host.store).await?;
+    parent.in_store(&host.store).load_record().await?;
     let plan = plan_fork(host, parent, manifest, request, team)?;
     let mut record = build_record(host, parent, &plan.manifest, request)?;
     // A stopped fork is to keep its checkpoint, whatever becomes of its parent.
     if !request.stopped {
         record.lifetime = inherit_lifetime(parent);
     }
+    check_parts(&record.name, &record.spec, &record.volumes)?;
     join_team(&mut record, team);
     add_need(host, &mut record)?;
     inherit_policy(host, parent, request, &mut record).await?;
@@ -321,17 +324,18 @@ fn build_record(
 ) -> Result<SandboxRecord> {
     let spec = SandboxSpec {
         hostname: strip_team(&request.name).to_owned(),
-        cpu_millis: request.cpu_millis.or(parent.limits().cpu_millis),
         ..host.store.open_spec(manifest)?
     };
+    let cpu_millis = request.cpu_millis.or(parent.settings.limits().cpu_millis);
     if request.cpu_millis.is_some() {
-        if spec.group.is_some() {
-            let text = "a fork of a group keeps the CPU limits of its services; leave out --cpus";
-            return Err(HostError::invalid(text));
+        check_cpu_shares(&spec, cpu_millis)?;
+        SandboxSpec {
+            cpu_millis,
+            ..spec.clone()
         }
-        spec.validate()?;
+        .validate()?;
     }
-    Ok(SandboxRecord {
+    let mut record = SandboxRecord {
         name: request.name.clone(),
         image_name: manifest.image_name.clone(),
         image: manifest.image,
@@ -358,12 +362,17 @@ fn build_record(
         lifetime: None,
         has_expired: false,
         labels: parent.record.labels.clone(),
-        needs: parent.record.needs.clone(),
+        needs: parent.resized_record().needs,
         volumes: parent.record.list_volumes_of_fork(),
         egress: None,
         // Other fields may tell of the parent's own state.
         unknown: parent.record.unknown.select_within("spec"),
-    })
+    };
+    record.resize(SandboxLimits {
+        cpu_millis,
+        ..read_limits(&record.spec)
+    });
+    Ok(record)
 }
 
 /// Commits a fork's first checkpoint. Its chunks are those of the parent's checkpoint, so the

@@ -89,8 +89,8 @@ pub(crate) async fn save_instance(
     occasion: &str,
     processes: Processes,
 ) -> Result<()> {
-    sandbox.announce_pause(host, state).await?;
-    sandbox.save_log(host, state).await;
+    sandbox.turns(host).announce_pause(state).await?;
+    sandbox.log(host).save(state).await;
     let is_pause_saved = sandbox.running_here(state)?.local.is_pause_saved;
     // The instance may have the only whole copy of a file. A machine that will be taken away has no
     // time to offer everything again.
@@ -118,7 +118,7 @@ pub(crate) async fn save_instance(
     let mut saved = tokio::select! {
         biased;
         never = keep_patience(host, sandbox) => match never {},
-        saved = sandbox.end_turn(host, state, turn, None) => saved.map(drop),
+        saved = sandbox.turns(host).end_turn(state, turn, None) => saved.map(drop),
     };
     if (saved.is_ok() && must_heal && processes == Processes::Required)
         && let Some((_, manifest)) = &state.previous
@@ -211,7 +211,7 @@ async fn save_files_aside(
     state: &mut TurnState,
     occasion: &str,
 ) -> Result<Option<CheckpointId>> {
-    sandbox.refresh(host, state).await?;
+    sandbox.turns(host).refresh(state).await?;
     // A later turn would keep the restore from running that command again.
     if state.unsaved == Some(state.turn) {
         let text = "its last command has no checkpoint, and runs again at the restore";
@@ -232,7 +232,7 @@ async fn save_files_aside(
     sandbox.note_incident(host, state, Incident::of_failover(why));
     record.evidence.add_incidents(&state.list_untold());
     record.conversation.unseen_from = newest.and_then(|turn| turn.conversation.unseen_from);
-    if let Err(error) = sandbox.commit_record(host, state, &record).await {
+    if let Err(error) = sandbox.turns(host).commit_record(state, &record).await {
         let name = &sandbox.record.name;
         tracing::warn!(sandbox = %name, %error, "cannot return to the last whole checkpoint");
         return Ok(None);

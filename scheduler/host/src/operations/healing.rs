@@ -61,7 +61,7 @@ async fn heal_sandbox(host: &Host, sandbox: &Sandbox) -> Result<()> {
     state.forget_observations();
     // If the dump fails, the files alone are better than a checkpoint that cannot be restored.
     let turn = FinishedCommand::of_work(generate_key("healing"), "(healing)".into());
-    sandbox.end_turn(host, &mut state, turn, None).await?;
+    sandbox.turns(host).end_turn(&mut state, turn, None).await?;
     tracing::info!(sandbox = %sandbox.record.name, "replaced a checkpoint that lacked chunks");
     Ok(())
 }

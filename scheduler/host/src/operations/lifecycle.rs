@@ -77,7 +77,10 @@ async fn save_and_stop(
 /// Ends a sandbox that keeps its checkpoints. From now on, a retention rule can let it expire.
 async fn end_until_restored(host: &Host, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
     if sandbox.sleep.since_ms().is_some() {
-        sandbox.write_sleep(&host.store, state.epoch, None).await?;
+        sandbox
+            .in_store(&host.store)
+            .write_sleep(state.epoch, None)
+            .await?;
     }
     sandbox.note(LifeEvent::BeginStop(state.epoch));
     let was_paused = state.running.as_ref().is_some_and(|r| r.local.paused);
@@ -87,7 +90,7 @@ async fn end_until_restored(host: &Host, sandbox: &Sandbox, state: &mut TurnStat
     host.claims.stop_assignment(sandbox.id).await?;
     if was_paused {
         // After a failure, `restore` ends the pause all the same.
-        let ended = sandbox.write_pause(&host.store, state.epoch, None);
+        let ended = sandbox.in_store(&host.store).write_pause(state.epoch, None);
         let _ = tokio::time::timeout(MARK_TIME, ended).await;
     }
     if let Err(e) = save_volumes(host, sandbox).await {
@@ -126,7 +129,7 @@ pub(crate) async fn remove_sandbox(
         }
         delete_sandbox(host, &sandbox, &mut state).await
     } else {
-        sandbox.save_log(host, &state).await;
+        sandbox.log(host).save(&state).await;
         end_until_restored(host, &sandbox, &mut state).await
     }
 }

@@ -54,7 +54,10 @@ pub(crate) fn begin_lifetime(request: &CreateSandbox) -> Result<Option<Lifetime>
 
 /// Returns the lifetime of a new fork: that of its parent, from now on.
 pub(crate) fn inherit_lifetime(parent: &Sandbox) -> Option<Lifetime> {
-    parent.lifetime().map(|lifetime| lifetime.renew(now_ms()))
+    parent
+        .settings
+        .lifetime()
+        .map(|lifetime| lifetime.renew(now_ms()))
 }
 
 /// Begins the time to live of a sandbox anew. It neither wakes the sandbox nor asks its host.

@@ -16,9 +16,9 @@ use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::tree::TreeNode;
 use tidepool_proto::{CheckpointId, ErrorKind, TreeId};
-use tidepool_scheduler_core::merge::{Merge, Versions, merge};
+use tidepool_scheduler_core::merge::{Merge, Roots, Versions, merge};
 
-use crate::backend::instance::refuse_merge;
+use crate::backend::abilities::Ability;
 use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
@@ -67,9 +67,7 @@ pub(crate) async fn merge_sandbox(
     if other.id == sandbox.id {
         return Err(HostError::invalid("a sandbox cannot be merged into itself"));
     }
-    if sandbox.record.spec.group.is_some() {
-        return Err(refuse_merge());
-    }
+    Ability::Merge.require(&sandbox.record.name, &sandbox.record.spec)?;
     sandbox.wait_for_deferred_checkpoint().await;
     other.wait_for_deferred_checkpoint().await;
     let base = find_common_checkpoint(&host.store, &other, &sandbox).await?;
@@ -126,7 +124,11 @@ pub(super) async fn apply_upper(
     let room = running.instance.read_free_bytes().await?;
     let trees = merge.fetch(found, trees, room).await?;
     merge.merge_frozen(running, trees).await?;
-    sandbox.end_turn(host, state, turn, None).await.map(drop)
+    sandbox
+        .turns(host)
+        .end_turn(state, turn, None)
+        .await
+        .map(drop)
 }
 
 impl SandboxMerge {
@@ -203,6 +205,8 @@ impl SandboxMerge {
             image: self.base.1.image,
             base: self.base.1.upper,
             theirs: self.theirs.1.upper,
+            roots: (self.sandbox.record.spec.group.as_ref())
+                .map_or(Roots::One, |_| Roots::ByService),
             prefer: self.prefer,
             chunks: ChunkSpool::new(self.host.store.fetcher(), spool),
         };
@@ -282,7 +286,10 @@ impl SandboxMerge {
         let mut turn =
             FinishedCommand::of_work(key, format!("(merge of {} at {theirs})", self.from));
         turn.started_ms = started_ms;
-        self.sandbox.end_turn(&self.host, state, turn, None).await
+        self.sandbox
+            .turns(&self.host)
+            .end_turn(state, turn, None)
+            .await
     }
 
     fn describe(&self, found: Merge, turn: Option<TurnInfo>) -> MergeInfo {
@@ -308,6 +315,7 @@ struct MergeTrees {
     image: TreeId,
     base: TreeId,
     theirs: TreeId,
+    roots: Roots,
     prefer: Option<MergeSide>,
     chunks: ChunkSpool<Fetcher>,
 }
@@ -326,9 +334,15 @@ impl MergeTrees {
             ours,
             theirs: &theirs,
         };
-        merge(&image, uppers, self.prefer, |blob| match known.find(blob) {
-            Some(node) => Ok(node),
-            None => load_node(chunks, blob),
-        })
+        merge(
+            &image,
+            uppers,
+            self.roots,
+            self.prefer,
+            |blob| match known.find(blob) {
+                Some(node) => Ok(node),
+                None => load_node(chunks, blob),
+            },
+        )
     }
 }

@@ -7,7 +7,7 @@ use crate::clock::now_ms;
 use crate::error::{Context, Result};
 use crate::host::Host;
 use crate::operations::groups::start_order::finish_restore;
-use crate::sandbox::hooks::Hook;
+use crate::sandbox::hooks::{Hook, run_hook};
 use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 
@@ -26,14 +26,14 @@ pub(crate) async fn pause_instance(
     sandbox: &Sandbox,
     state: &mut TurnState,
 ) -> Result<()> {
-    sandbox.save_log(host, state).await;
+    sandbox.log(host).save(state).await;
     let running = sandbox.running_here(state)?;
     if !running.local.paused {
-        sandbox.run_hook(running, Hook::BeforeCheckpoint).await;
+        run_hook(sandbox, running, Hook::BeforeCheckpoint).await;
         running.local.paused_ms = now_ms();
         set_frozen(host, sandbox, running, true).await?;
     }
-    let saved = sandbox.save_pause(host, state).await;
+    let saved = sandbox.turns(host).save_pause(state).await;
     saved.map(drop).context(format!(
         "{} is frozen, but may run after a failover until you repeat the pause",
         sandbox.record.name
@@ -49,7 +49,10 @@ pub(crate) async fn resume_sandbox(host: &Host, which: &str) -> Result<SandboxIn
     // First, so that a resume which fails halfway leaves a pause that is saved again.
     running.local.is_pause_saved = false;
     sandbox.dir.save(&running.local)?;
-    sandbox.write_pause(&host.store, epoch, None).await?;
+    sandbox
+        .in_store(&host.store)
+        .write_pause(epoch, None)
+        .await?;
     let paused_ms = running.local.paused.then_some(running.local.paused_ms);
     set_frozen(host, &sandbox, running, false).await?;
     if let Some(since_ms) = paused_ms {

@@ -114,5 +114,9 @@ async fn save_files(
         must_commit: may_lack_processes,
         ..FinishedCommand::new(generate_key("checkpoint"), "(checkpoint)".into())
     };
-    sandbox.end_turn(host, state, turn, None).await.map(drop)
+    sandbox
+        .turns(host)
+        .end_turn(state, turn, None)
+        .await
+        .map(drop)
 }

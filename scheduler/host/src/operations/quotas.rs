@@ -75,7 +75,9 @@ impl<'a> QuotaShare<'a> {
     fn build_reservation(&self) -> Reservation {
         // `spec` may be from before a resize.
         let known = self.host.sandboxes.get(self.id);
-        build_reservation(known.map_or_else(|| read_limits(self.spec), |known| known.limits()))
+        build_reservation(
+            known.map_or_else(|| read_limits(self.spec), |known| known.settings.limits()),
+        )
     }
 
     /// Fails if the team would exceed a quota, or has lost a grant that the sandbox needs.

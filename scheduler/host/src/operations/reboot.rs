@@ -157,7 +157,8 @@ async fn bring_back(
             // The machine may have ended before the store knew.
             let since_ms = Some(now_ms());
             sandbox
-                .write_pause(&host.store, state.epoch, since_ms)
+                .in_store(&host.store)
+                .write_pause(state.epoch, since_ms)
                 .await?;
         }
         revive_or_keep_files(host, sandbox, &mut state, Occasion::Return).await

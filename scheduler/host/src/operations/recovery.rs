@@ -73,7 +73,7 @@ async fn recover_sandbox(host: &Host, sandbox: &Arc<Sandbox>, is_here: bool) -> 
     }
     state.previous = host.store.head(sandbox.id).await?.map(|(id, m, _)| (id, m));
     if let Some((_, manifest)) = &state.previous {
-        sandbox.set_lacks_processes(host.store.open_notes(manifest)?.lacks_processes);
+        sandbox.notices.lock().lacks_processes = host.store.open_notes(manifest)?.lacks_processes;
     }
     if !is_here {
         sandbox.advance(&state, LifeEvent::Ended);
@@ -139,7 +139,7 @@ async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnStat
         Adoption::Absent => return Ok(false),
     }
     let paused = local.paused;
-    if let Err(e) = sandbox.announce_pause(host, state).await {
+    if let Err(e) = sandbox.turns(host).announce_pause(state).await {
         tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot note a pause");
     }
     sandbox.advance(state, LifeEvent::Adopted { paused });

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use tidepool_proto::ErrorReason;
 use tidepool_proto::api::{ResizeSandbox, SandboxLimits};
-use tidepool_runtime::SandboxSpec;
 
+use crate::backend::abilities::Ability;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::operations::deaths::handle_death;
@@ -14,7 +14,7 @@ use crate::operations::give_up::{Processes, finish_model_requests, keep_instance
 use crate::operations::quotas::QuotaShare;
 use crate::operations::restore::Restore;
 use crate::operations::restore::incidents::Occasion;
-use crate::sandbox::limits::{check_resizable, read_limits, set_limits};
+use crate::sandbox::limits::{check_cpu_shares, read_limits, set_limits};
 use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::state::limits::Machine;
@@ -30,7 +30,8 @@ pub(crate) fn plan_limits(
         let text = "name a new limit: --memory, --cpus, --pids or --disk";
         return Err(HostError::invalid(text));
     }
-    check_resizable(&sandbox.record)?;
+    Ability::Resize.require(&sandbox.record.name, &sandbox.record.spec)?;
+    check_cpu_shares(&sandbox.record.spec, request.cpu_millis)?;
     let mut spec = sandbox.resized_record().spec;
     let old = read_limits(&host.limits.complete(spec.clone(), 0));
     let new = SandboxLimits {
@@ -79,8 +80,11 @@ pub(crate) async fn change_limits(
     let mut state = sandbox.lock_turn_state().await;
     handle_death(host, sandbox, &mut state).await;
     // Another resize may have come first.
-    let (stored, _) = sandbox.load_record(&host.store).await?;
-    let (old, new) = (sandbox.limits(), plan_limits(host, sandbox, request)?);
+    let (stored, _) = sandbox.in_store(&host.store).load_record().await?;
+    let (old, new) = (
+        sandbox.settings.limits(),
+        plan_limits(host, sandbox, request)?,
+    );
     let share = QuotaShare::of(host, sandbox);
     if state.running.is_none() {
         share.check_alone(new).await?;
@@ -116,13 +120,13 @@ async fn store_limits(
     state: &TurnState,
     limits: SandboxLimits,
 ) -> Result<()> {
-    if limits != sandbox.limits() {
+    if limits != sandbox.settings.limits() {
         host.ready
             .discard_all_of(sandbox.id, "the sandbox was resized");
     }
-    let updated = sandbox.update_record(&host.store, state.epoch, |record, _| {
-        set_limits(&mut record.spec, limits);
-    });
+    let updated = sandbox
+        .in_store(&host.store)
+        .update_record(state.epoch, |record, _| record.resize(limits));
     updated.await
 }
 
@@ -132,13 +136,14 @@ async fn limit_instance(
     limits: SandboxLimits,
 ) -> Result<()> {
     let running = sandbox.running_here(state)?;
-    let old = &running.local.spec;
-    let spec = SandboxSpec {
-        memory_bytes: limits.memory_bytes.or(old.memory_bytes),
-        pids: limits.pids.or(old.pids),
+    let mut spec = running.local.spec.clone();
+    let limits = SandboxLimits {
+        memory_bytes: limits.memory_bytes.or(spec.memory_bytes),
+        pids: limits.pids.or(spec.pids),
+        disk_bytes: spec.disk_bytes,
         cpu_millis: limits.cpu_millis,
-        ..old.clone()
     };
+    set_limits(&mut spec, limits);
     running.instance.change_limits(&spec).await?;
     let local = LocalRecord {
         spec,
@@ -167,7 +172,7 @@ pub(crate) fn check_no_input(sandbox: &Sandbox) -> Result<()> {
 /// Restores a running instance onto a new disk, if its record asks for a larger one. After a
 /// failure, it goes on with its old disk.
 pub(crate) async fn grow_disk(host: &Host, sandbox: &Arc<Sandbox>) -> Result<()> {
-    let is_due = || sandbox.info().limits.disk_bytes < sandbox.limits().disk_bytes;
+    let is_due = || sandbox.info().limits.disk_bytes < sandbox.settings.limits().disk_bytes;
     if !is_due() {
         return Ok(());
     }
@@ -182,7 +187,7 @@ pub(crate) async fn grow_disk(host: &Host, sandbox: &Arc<Sandbox>) -> Result<()>
     if replaced.is_err() {
         let limits = SandboxLimits {
             disk_bytes,
-            ..sandbox.limits()
+            ..sandbox.settings.limits()
         };
         if let Err(error) = store_limits(host, sandbox, &state, limits).await {
             tracing::info!(sandbox = %sandbox.record.name, %error, "cannot undo a larger disk");
@@ -197,7 +202,7 @@ pub(crate) async fn grow_disk(host: &Host, sandbox: &Arc<Sandbox>) -> Result<()>
 async fn replace_disk(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnState) -> Result<()> {
     check_no_input(sandbox)?;
     let from = state.epoch;
-    sandbox.join_epochs(from, from);
+    sandbox.joined_epochs.join(from, from);
     save_instance(host, sandbox, state, "resize", Processes::Required).await?;
     if let Some(why) = sandbox.info().lacks_processes {
         keep_instance(host, sandbox, state).await;
@@ -208,7 +213,7 @@ async fn replace_disk(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnState
     let renewed = restore.renew_instance(state).await;
     if let Some(running) = &mut state.running {
         running.update_pause_mark(host);
-        sandbox.join_epochs(from, running.local.epoch);
+        sandbox.joined_epochs.join(from, running.local.epoch);
     }
     keep_instance(host, sandbox, state).await;
     renewed.map(drop)

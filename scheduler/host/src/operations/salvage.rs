@@ -82,7 +82,9 @@ async fn commit_remains(
     let newest = store.newest_turn(id).await?;
     let newest = newest.ok_or_else(|| HostError::not_found("it has no turn"))?;
     let earlier = list_predecessors(&broken, &store.manifests(id).await?);
-    let upload = sandbox.begin_upload(host, &Priority::new(Urgency::Waiting));
+    let upload = sandbox
+        .turns(host)
+        .begin_upload(&Priority::new(Urgency::Waiting));
     let remains = store.salvage_tree(broken.upper, earlier, &upload).await;
     // If the upload failed, that is why the salvage failed too.
     let (uploaded, remains) = (upload.finish().await?, remains?);

@@ -86,7 +86,9 @@ async fn mark_asleep(
         let why = format!("it would lose its processes: {why}");
         return Err(refuse(sandbox, &why));
     }
-    let written = sandbox.write_sleep(&host.store, epoch, Some(now_ms()));
+    let written = sandbox
+        .in_store(&host.store)
+        .write_sleep(epoch, Some(now_ms()));
     written.await.map(|()| true)
 }
 

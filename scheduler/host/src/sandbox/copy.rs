@@ -1,6 +1,7 @@
 //! A handle on one copy of a sandbox. Execs, file jobs and input hold it, so that their work does
 //! not go on in a restored copy.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,10 +10,10 @@ use tidepool_proto::teams::strip_team;
 use tidepool_proto::{Epoch, ErrorKind, ErrorReason};
 use tidepool_runtime::{InitClient, SandboxError};
 
+use crate::backend::abilities::Ability;
 use crate::backend::instance::{Instance, Member};
 use crate::error::{HostError, Result};
-use crate::sandbox::limits::check_resizable;
-use crate::sandbox::members::{find_init_of, find_member, list_members};
+use crate::sandbox::members::{find_init_of, find_member};
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 
 /// How long the daemon may need to notice the end of init, once its connections have broken.
@@ -37,22 +38,52 @@ impl SandboxCopy {
 
     /// Makes `init` that of a service, whose name has been checked.
     pub(crate) fn enter(mut self, service: Option<&str>) -> Self {
-        if let Some(member) = find_member(&*self.instance, service) {
-            self.init = member.init.clone();
-        }
+        self.init = find_member(&*self.instance, service).init.clone();
         self
     }
 
     /// Makes `init` that of the service which has a job.
     pub(crate) async fn follow_job(mut self, key: &str) -> Self {
-        if let Some(init) = find_init_of(self.instance.list_services(), key).await {
+        if let Some(init) = find_init_of(self.instance.list_members(), key).await {
             self.init = init;
         }
         self
     }
 
     pub(crate) fn list_members(&self) -> Vec<Member> {
-        list_members(&self.instance, &self.init)
+        self.instance.list_members().to_vec()
+    }
+}
+
+/// The epochs of instances that went on exactly where the instance before stood, for a larger disk.
+#[derive(Default)]
+pub(crate) struct JoinedEpochs(parking_lot::Mutex<Option<RangeInclusive<Epoch>>>);
+
+impl JoinedEpochs {
+    /// Notes that nothing is lost between the instances of the epochs `from` to `to`. The state is
+    /// locked from before the first instance is frozen until the last instance runs.
+    pub(crate) fn join(&self, from: Epoch, to: Epoch) {
+        let joined = &mut *self.0.lock();
+        let earlier = joined.as_ref().filter(|earlier| earlier.contains(&from));
+        *joined = Some(earlier.map_or(from, |earlier| *earlier.start())..=to);
+    }
+
+    /// Returns whether another copy may go on exactly where this one has ended.
+    pub(crate) fn may_have_successor(&self, copy: &SandboxCopy) -> bool {
+        let joined = self.0.lock().clone();
+        joined.is_some_and(|joined| joined.contains(&copy.epoch))
+    }
+
+    /// Returns the copy that goes on exactly where this one has ended.
+    pub(crate) fn find_successor(
+        &self,
+        copy: &SandboxCopy,
+        state: &TurnState,
+    ) -> Option<SandboxCopy> {
+        let joined = self.0.lock().clone()?;
+        let now = SandboxCopy::of(state.running.as_ref()?);
+        let is_joined = joined.contains(&copy.epoch) && joined.contains(&now.epoch);
+        (is_joined && !now.instance.is_same(&*copy.instance)).then_some(now)
     }
 }
 
@@ -73,32 +104,6 @@ impl Sandbox {
             Ok(running) if running.instance.is_same(&*copy.instance) => Ok(running),
             _ => Err(self.describe_interruption()),
         }
-    }
-
-    /// Notes that nothing is lost between the instances of the epochs `from` to `to`. The state is
-    /// locked from before the first instance is frozen until the last instance runs.
-    pub(crate) fn join_epochs(&self, from: Epoch, to: Epoch) {
-        let joined = &mut self.public.lock().joined_epochs;
-        let earlier = joined.as_ref().filter(|earlier| earlier.contains(&from));
-        *joined = Some(earlier.map_or(from, |earlier| *earlier.start())..=to);
-    }
-
-    /// Returns whether another copy may go on exactly where this one has ended.
-    pub(crate) fn may_have_successor(&self, copy: &SandboxCopy) -> bool {
-        let joined = self.public.lock().joined_epochs.clone();
-        joined.is_some_and(|joined| joined.contains(&copy.epoch))
-    }
-
-    /// Returns the copy that goes on exactly where this one has ended.
-    pub(crate) fn find_successor(
-        &self,
-        copy: &SandboxCopy,
-        state: &TurnState,
-    ) -> Option<SandboxCopy> {
-        let joined = self.public.lock().joined_epochs.clone()?;
-        let now = SandboxCopy::of(state.running.as_ref()?);
-        let is_joined = joined.contains(&copy.epoch) && joined.contains(&now.epoch);
-        (is_joined && !now.instance.is_same(&*copy.instance)).then_some(now)
     }
 
     /// Awaits a request to init. If the copy ends meanwhile, the error invites a retry.
@@ -146,7 +151,7 @@ impl Sandbox {
         let cause = self.public.lock().life.describe_end(copy.epoch, since_ms);
         let cause = cause.or_else(|| copy.instance.explain_end());
         let detail = cause.map(|why| format!(" ({why})")).unwrap_or_default();
-        let on_expiry = self.lifetime().map(|lifetime| lifetime.on_expiry);
+        let on_expiry = self.settings.lifetime().map(|lifetime| lifetime.on_expiry);
         let why = match reason {
             ErrorReason::RolledBack => {
                 // Clients repeat a command after `Unavailable`, which would undo the rollback.
@@ -171,8 +176,11 @@ impl Sandbox {
     }
 
     fn advise_more_memory(&self) -> String {
-        let (name, limit) = (strip_team(&self.record.name), self.limits().memory_bytes);
-        let limit = limit.filter(|_| check_resizable(&self.record).is_ok());
+        let (name, limit) = (
+            strip_team(&self.record.name),
+            self.settings.limits().memory_bytes,
+        );
+        let limit = limit.filter(|_| Ability::Resize.works_for(&self.record.spec));
         limit.map_or(String::new(), |bytes| {
             let mib = bytes.div_ceil(1 << 19);
             format!("; for more memory, run `tidepool sandbox resize {name} --memory {mib}M`")

@@ -10,9 +10,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tidepool_basics::tasks;
 use tidepool_proto::api::files::{FILE_TOOL, FileError};
+use tidepool_proto::texts::read_init_refusal;
 use tidepool_proto::{ErrorKind, ErrorReason};
 use tidepool_runtime::{
-    ExitStatus, InitClient, Job, JobControl, JobEvent, JobRequest, SignalScope, find_refusal_reason,
+    ExitStatus, InitClient, Job, JobControl, JobEvent, JobRequest, SignalScope,
 };
 
 use crate::error::HostError;
@@ -179,7 +180,7 @@ pub(crate) fn check_exit(status: ExitStatus, stderr: &[u8]) -> FileResult<()> {
             libc::ELOOP | libc::ENAMETOOLONG | libc::ENXIO => ErrorKind::Invalid,
             _ => ErrorKind::Failed,
         },
-        reason: Some(find_refusal_reason(&message)),
+        reason: Some(read_init_refusal(&message)),
         message,
         errno: Some(errno),
     })

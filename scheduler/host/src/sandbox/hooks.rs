@@ -1,5 +1,5 @@
 //! Hooks: programs of a sandbox that run at moments which only the host knows. Turns, moves,
-//! restores and forks call [`Sandbox::run_hook`].
+//! restores and forks call [`run_hook`].
 //!
 //! A sandbox has a hook if it has the program. The host only logs a hook's failure, since
 //! everything inside may be hostile.
@@ -36,29 +36,27 @@ impl Hook {
     }
 }
 
-impl Sandbox {
-    /// Runs a hook in each container that has it, unless the sandbox is paused.
-    pub(crate) async fn run_hook(&self, running: &RunningSandbox, hook: Hook) {
-        if self.state() == SandboxState::Paused {
-            return;
-        }
-        for member in running.list_members() {
-            if member.instance.has_file(hook.program()).await {
-                self.run_hook_in(&member.init, hook).await;
-            }
+/// Runs a hook in each container that has it, unless the sandbox is paused.
+pub(crate) async fn run_hook(sandbox: &Sandbox, running: &RunningSandbox, hook: Hook) {
+    if sandbox.state() == SandboxState::Paused {
+        return;
+    }
+    for member in running.list_members() {
+        if member.inside.has_file(hook.program()).await {
+            run_hook_in(sandbox, &member.init, hook).await;
         }
     }
+}
 
-    async fn run_hook_in(&self, init: &InitClient, hook: Hook) {
-        let name = &self.record.name;
-        // Init enforces `MAX_TIME`, but is itself frozen while this host has no lease.
-        let done = tokio::time::timeout(MAX_TIME * 2, run_program(init, hook.program()));
-        match done.await {
-            Ok(Ok(Some(ExitStatus::Code(0)))) => {}
-            Ok(Ok(status)) => tracing::info!(sandbox = %name, ?hook, ?status, "a hook failed"),
-            Ok(Err(e)) => tracing::info!(sandbox = %name, ?hook, error = %e, "cannot run a hook"),
-            Err(_) => tracing::info!(sandbox = %name, ?hook, "a hook does not end"),
-        }
+async fn run_hook_in(sandbox: &Sandbox, init: &InitClient, hook: Hook) {
+    let name = &sandbox.record.name;
+    // Init enforces `MAX_TIME`, but is itself frozen while this host has no lease.
+    let done = tokio::time::timeout(MAX_TIME * 2, run_program(init, hook.program()));
+    match done.await {
+        Ok(Ok(Some(ExitStatus::Code(0)))) => {}
+        Ok(Ok(status)) => tracing::info!(sandbox = %name, ?hook, ?status, "a hook failed"),
+        Ok(Err(e)) => tracing::info!(sandbox = %name, ?hook, error = %e, "cannot run a hook"),
+        Err(_) => tracing::info!(sandbox = %name, ?hook, "a hook does not end"),
     }
 }
 

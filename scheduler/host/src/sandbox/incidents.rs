@@ -73,7 +73,7 @@ impl Sandbox {
     pub(crate) fn describe_incident(&self, incident: &Incident) -> NewEvent {
         // E2B's programs cannot set labels, so their metadata stands in.
         let mut labels = read_metadata_labels(&self.record.annotation);
-        labels.extend(self.labels());
+        labels.extend(self.settings.labels());
         let kind = format!("incident.{}", incident.kind.name());
         NewEvent::new(&kind, &incident.message)
             .about(&self.record.name, self.id)

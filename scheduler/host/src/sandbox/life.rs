@@ -108,6 +108,12 @@ impl Sandbox {
         Ok(running)
     }
 
+    /// Returns the instance if its init can answer.
+    pub(crate) fn find_thawed<'a>(&self, state: &'a TurnState) -> Option<&'a RunningSandbox> {
+        let is_thawed = self.state() == SandboxState::Running;
+        state.running.as_ref().filter(|_| is_thawed)
+    }
+
     pub(crate) fn describe_pause(&self) -> HostError {
         let name = &self.record.name;
         let text = format!("{name} is paused; to continue, run `tidepool sandbox resume {name}`");

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
-use tidepool_proto::api::SandboxState;
 use tidepool_proto::{Epoch, ErrorReason};
 use tidepool_runtime::{ErrorKind as InitErrorKind, LogPiece, SandboxError};
 use tokio::sync::{Mutex, Notify};
@@ -22,7 +21,7 @@ const SAVE_DELAY: Duration = Duration::from_secs(1);
 const STEP_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub(super) struct LogKeeper {
+pub(crate) struct LogKeeper {
     /// The newest segment, as this host has read or written it in that epoch.
     newest: Mutex<Option<(Epoch, Segment)>>,
     /// The store has all pieces up to this time.
@@ -30,16 +29,36 @@ pub(super) struct LogKeeper {
     due: Notify,
 }
 
+impl LogKeeper {
+    pub(crate) fn save_soon(&self) {
+        self.due.notify_one();
+    }
+
+    /// Frees the memory of the newest segment, once the sandbox has left this host.
+    pub(crate) fn forget_segment(&self) {
+        if let Ok(mut known) = self.newest.try_lock() {
+            *known = None;
+        }
+    }
+}
+
+/// Reads and saves the log of one sandbox.
+#[derive(Clone, Copy)]
+pub(crate) struct SandboxLog<'a> {
+    pub(super) host: &'a HostContext,
+    pub(super) sandbox: &'a Sandbox,
+}
+
 /// Saves the log soon after each request for that, until the task is aborted.
 pub(crate) async fn keep_saving_log(host: Arc<HostContext>, sandbox: Arc<Sandbox>) {
     loop {
-        sandbox.log.due.notified().await;
+        sandbox.log_keeper.due.notified().await;
         tokio::time::sleep(SAVE_DELAY).await;
         // The lock keeps the connection to init out of a dump. The write needs none.
         let state = sandbox.lock_turn_state().await;
-        let (epoch, pieces) = (state.epoch, sandbox.fetch_unsaved(&host, &state).await);
+        let (epoch, pieces) = (state.epoch, sandbox.log(&host).fetch_unsaved(&state).await);
         drop(state);
-        sandbox.save_pieces(&host, epoch, pieces).await;
+        sandbox.log(&host).save_pieces(epoch, pieces).await;
     }
 }
 
@@ -53,8 +72,8 @@ async fn read_members_logs(
     running: &RunningSandbox,
     after_us: u64,
 ) -> Result<Vec<LogPiece>, SandboxError> {
-    let services = running.instance.list_services();
-    if services.is_empty() {
+    let services = running.instance.list_members();
+    if services.iter().all(|member| member.service.is_none()) {
         return running.init.read_log(after_us).await;
     }
     // A later piece of one service would make the next reading skip earlier ones of the others.
@@ -78,27 +97,16 @@ async fn read_members_logs(
     Ok(pieces)
 }
 
-impl Sandbox {
-    pub(crate) fn save_log_soon(&self) {
-        self.log.due.notify_one();
-    }
-
+impl SandboxLog<'_> {
     /// Saves the log of an instance that is not frozen. A failure loses only lines of the log.
-    pub(crate) async fn save_log(&self, host: &HostContext, state: &TurnState) {
-        let pieces = self.fetch_unsaved(host, state).await;
-        self.save_pieces(host, state.epoch, pieces).await;
-    }
-
-    /// Returns the instance if its init can answer.
-    pub(crate) fn find_thawed<'a>(&self, state: &'a TurnState) -> Option<&'a RunningSandbox> {
-        let is_thawed = self.state() == SandboxState::Running;
-        state.running.as_ref().filter(|_| is_thawed)
+    pub(crate) async fn save(self, state: &TurnState) {
+        let pieces = self.fetch_unsaved(state).await;
+        self.save_pieces(state.epoch, pieces).await;
     }
 
     /// Reads init's log after a time. Returns `None` for an init of a release without a log.
     pub(crate) async fn read_init_log(
-        &self,
-        host: &HostContext,
+        self,
         running: &RunningSandbox,
         after_us: u64,
     ) -> Result<Option<Vec<LogPiece>>> {
@@ -106,11 +114,12 @@ impl Sandbox {
             return Ok(None);
         }
         // The init of a fork also has the log of its parent.
-        let fork_us = (self.record.forked_from).map_or(0, |_| self.record.created_ms * 1000);
+        let fork_us =
+            (self.sandbox.record.forked_from).map_or(0, |_| self.sandbox.record.created_ms * 1000);
         let read = read_members_logs(running, after_us.max(fork_us));
         let read = tokio::select! {
             read = tokio::time::timeout(STEP_TIME, read) => read.ok(),
-            _ = host.wait_for_lost_lease() => None,
+            _ = self.host.wait_for_lost_lease() => None,
         };
         let silent = || HostError::unavailable(ErrorReason::Interrupted, "its init did not answer");
         let mut pieces = match read.ok_or_else(silent)? {
@@ -125,46 +134,45 @@ impl Sandbox {
         Ok(Some(pieces))
     }
 
-    async fn fetch_unsaved(&self, host: &HostContext, state: &TurnState) -> Vec<LogPiece> {
-        let Some(running) = self.find_thawed(state) else {
+    async fn fetch_unsaved(self, state: &TurnState) -> Vec<LogPiece> {
+        let Some(running) = self.sandbox.find_thawed(state) else {
             return Vec::new();
         };
-        let saved_us = self.log.saved_us.load(Relaxed);
-        let read = self.read_init_log(host, running, saved_us).await;
+        let saved_us = self.sandbox.log_keeper.saved_us.load(Relaxed);
+        let read = self.read_init_log(running, saved_us).await;
         let read = read.inspect_err(|error| {
-            tracing::debug!(sandbox = %self.record.name, %error, "cannot read a log");
+            tracing::debug!(sandbox = %self.sandbox.record.name, %error, "cannot read a log");
         });
         read.ok().flatten().unwrap_or_default()
     }
 
-    async fn save_pieces(&self, host: &HostContext, epoch: Epoch, pieces: Vec<LogPiece>) {
+    async fn save_pieces(self, epoch: Epoch, pieces: Vec<LogPiece>) {
         if pieces.is_empty() {
             return;
         }
         let save = async {
-            let mut known = self.log.newest.lock().await;
+            let mut known = self.sandbox.log_keeper.newest.lock().await;
             // Taken out, so that the next save asks the store if this one fails halfway.
             let mut newest = match known.take() {
                 Some((of, newest)) if of == epoch => newest,
-                _ => host.store.read_newest_segment(self.id).await?,
+                _ => self.host.store.read_newest_segment(self.sandbox.id).await?,
             };
             for segment in newest.append(pieces) {
-                host.store.save_segment((self.id, epoch), &segment).await?;
+                self.host
+                    .store
+                    .save_segment((self.sandbox.id, epoch), &segment)
+                    .await?;
             }
-            self.log.saved_us.store(newest.last_us(), Relaxed);
+            self.sandbox
+                .log_keeper
+                .saved_us
+                .store(newest.last_us(), Relaxed);
             *known = Some((epoch, newest));
             Ok::<_, HostError>(())
         };
         let saved = tokio::time::timeout(STEP_TIME, save).await;
         if !matches!(saved, Ok(Ok(()))) {
-            tracing::info!(sandbox = %self.record.name, ?saved, "cannot save a log");
-        }
-    }
-
-    /// Frees the memory of the newest segment, once the sandbox has left this host.
-    pub(crate) fn forget_log_segment(&self) {
-        if let Ok(mut known) = self.log.newest.try_lock() {
-            *known = None;
+            tracing::info!(sandbox = %self.sandbox.record.name, ?saved, "cannot save a log");
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Chooses the container of a request. A group has one for each service, and every other sandbox
 //! has one without a name.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tidepool_proto::TreeId;
@@ -9,11 +8,12 @@ use tidepool_proto::api::groups::Service;
 use tidepool_runtime::{InitClient, JobInfo, SandboxError};
 use tidepool_scheduler_core::groups::{find_default, find_service};
 
+use crate::backend::abilities::Ability;
 use crate::backend::instance::{Instance, Member};
 use crate::error::{HostError, Result};
 use crate::key::is_file_job;
+use crate::sandbox::RunningSandbox;
 use crate::sandbox::record::SandboxRecord;
-use crate::sandbox::{RunningSandbox, Sandbox};
 
 /// The longest wait for a question about freezes. Init is frozen while its host has no lease.
 pub(crate) const INIT_TIME: Duration = Duration::from_secs(2);
@@ -24,10 +24,7 @@ impl SandboxRecord {
         let name = &self.name;
         let (plan, wanted) = match (&self.spec.group, wanted) {
             (None, None) => return Ok(None),
-            (None, Some(_)) => {
-                let text = format!("{name} is no group, and so has no services");
-                return Err(HostError::invalid(text));
-            }
+            (None, Some(_)) => return Ability::Services.require(name, &self.spec).map(|()| None),
             (Some(plan), None) => return Ok(plan.services().get(find_default(&plan.group))),
             (Some(plan), Some(wanted)) => (plan, wanted),
         };
@@ -67,25 +64,12 @@ impl SandboxRecord {
     }
 }
 
-/// `init` is that of the instance itself.
-pub(crate) fn list_members(instance: &Arc<dyn Instance>, init: &InitClient) -> Vec<Member> {
-    match instance.list_services() {
-        [] => vec![Member {
-            service: None,
-            init: init.clone(),
-            instance: instance.clone(),
-        }],
-        services => services.to_vec(),
-    }
-}
-
-/// Finds a service of a group. Returns nothing for other sandboxes, and without a name.
-pub(crate) fn find_member<'a>(
-    instance: &'a dyn Instance,
-    name: Option<&str>,
-) -> Option<&'a Member> {
-    let mut services = instance.list_services().iter();
-    services.find(|member| member.service.as_deref() == name)
+/// Finds the member of a service, whose name has been checked, or else the default member.
+pub(crate) fn find_member<'a>(instance: &'a dyn Instance, service: Option<&str>) -> &'a Member {
+    let members = instance.list_members();
+    let named = (members.iter()).find(|own| service.is_some() && own.service.as_deref() == service);
+    let found = named.or_else(|| members.iter().find(|own| own.is_default));
+    found.expect("each instance has a default member")
 }
 
 /// Finds the init that has a job. If none has it, the result is an init that says so.
@@ -116,7 +100,7 @@ pub(crate) async fn list_running(
 
 impl RunningSandbox {
     pub(crate) fn list_members(&self) -> Vec<Member> {
-        list_members(&self.instance, &self.init)
+        self.instance.list_members().to_vec()
     }
 
     /// Lets the freeze that has just ended count against the time limits of commands.
@@ -125,14 +109,5 @@ impl RunningSandbox {
             // An older init refuses, and counts every freeze.
             let _ = tokio::time::timeout(INIT_TIME, member.init.count_pause(ms)).await;
         }
-    }
-}
-
-impl Sandbox {
-    /// Lists the containers that run here, without waiting for a turn.
-    pub(crate) fn list_members(&self) -> Vec<Member> {
-        let public = self.public.lock();
-        let running = public.instance.as_ref().zip(public.init.as_ref());
-        running.map_or_else(Vec::new, |(instance, init)| list_members(instance, init))
     }
 }

@@ -16,47 +16,53 @@ mod life;
 pub(crate) mod limits;
 pub(crate) mod log_keeper;
 pub(crate) mod members;
+mod notices;
 pub(crate) mod open_jobs;
 pub(crate) mod order;
 pub(crate) mod origin;
-mod pause;
 pub(crate) mod proxy;
 pub mod record;
 pub(crate) mod restore_plan;
 mod settings;
 pub(crate) mod sleep;
+mod stored;
 mod stored_policy;
 pub(crate) mod unknown_fields;
 
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use tidepool_egress::{EgressProxy, Ledger};
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
+use tidepool_proto::teams::strip_team;
 use tidepool_proto::{CheckpointId, Epoch, SandboxId, TurnNo};
 use tidepool_runtime::{InitClient, SandboxName};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 use tidepool_scheduler_core::life_cycle::LifeCycle;
+use tidepool_store_client::SandboxRecord as StoredSandbox;
 use tokio::sync::MutexGuard;
 use tokio_util::sync::DropGuard;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::Staged;
+use crate::backend::abilities::Ability;
 use crate::backend::capturer::Capturer;
-use crate::backend::instance::Instance;
+use crate::backend::instance::{Instance, Member};
 use crate::context::HostContext;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{HostError, Result};
 use crate::metrics::SandboxMetrics;
 use crate::sandbox::commands::RunningCommands;
+use crate::sandbox::copy::JoinedEpochs;
 use crate::sandbox::deaths::DeathWatch;
 use crate::sandbox::file_job::FileTools;
 use crate::sandbox::ignore_rules::list_ignore_rules;
 use crate::sandbox::limits::read_limits;
-use crate::sandbox::log_keeper::LogKeeper;
+use crate::sandbox::log_keeper::{LogKeeper, SandboxLog};
+use crate::sandbox::notices::Notices;
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::order::TurnOrder;
 use crate::sandbox::proxy::{Proxy, RunningEgress, RunningProxy};
@@ -64,8 +70,10 @@ use crate::sandbox::record::{LocalRecord, SandboxRecord, name_instance};
 use crate::sandbox::restore_plan::NO_USER_NAMESPACE;
 use crate::sandbox::settings::Settings;
 use crate::sandbox::sleep::SleepState;
+use crate::sandbox::stored::RecordInStore;
 use crate::state::lease::PauseMark;
 use crate::store::head::HeadGuess;
+use crate::store::transfer::Store;
 use crate::store::used_keys::TrackedKeys;
 
 /// A sandbox's description lists so many of its waiting writes.
@@ -79,14 +87,16 @@ pub struct Sandbox {
     pub(crate) sleep: SleepState,
     /// Each request of its agent for a next step shares this lock. A planned stop takes it alone.
     pub(crate) model_requests: Arc<tokio::sync::RwLock<()>>,
-    settings: Mutex<Settings>,
+    pub(crate) settings: Settings,
+    pub(crate) notices: Mutex<Notices>,
+    pub(crate) joined_epochs: JoinedEpochs,
     /// The ignore rules as given, and parsed.
     ignore: Vec<String>,
     rules: IgnoreRules,
     public: Mutex<Public>,
     running_commands: RunningCommands,
     file_tools: FileTools,
-    log: LogKeeper,
+    pub(crate) log_keeper: LogKeeper,
     order: Arc<TurnOrder>,
     metrics: SandboxMetrics,
     staged_ahead: tokio::sync::Mutex<Option<StagedAhead>>,
@@ -104,29 +114,18 @@ pub struct Sandbox {
 #[derive(Clone)]
 struct Public {
     life: LifeCycle,
-    /// Why and how fast the cluster last restored it on this host.
-    arrival: Option<Arrival>,
     /// See [`LocalRecord::has_second_name`].
     has_second_name: bool,
     epoch: Epoch,
     turn: TurnNo,
     checkpoint: Option<CheckpointId>,
     checkpoint_bytes: u64,
-    capture_error: Option<String>,
-    lacks_processes: Option<String>,
-    processes_lost: Option<String>,
-    diverged: Option<String>,
-    identity_lost: Option<String>,
-    programs_at_risk: Option<String>,
     instance: Option<Arc<dyn Instance>>,
-    init: Option<InitClient>,
     proxy: Option<Proxy>,
     egress: Option<Arc<EgressProxy>>,
     oom_kills: u64,
     /// The limits of the instance that runs here.
     limits: Option<SandboxLimits>,
-    /// The epochs of instances that went on exactly where the one before stood, for a larger disk.
-    joined_epochs: Option<RangeInclusive<Epoch>>,
     lacks_user_namespace: bool,
 }
 
@@ -260,30 +259,23 @@ impl Sandbox {
         let sandbox = Self {
             sleep: SleepState::default(),
             model_requests: Arc::default(),
-            settings: Mutex::new(Settings::new(&record)),
+            settings: Settings::new(&record),
+            notices: Mutex::default(),
+            joined_epochs: JoinedEpochs::default(),
             ignore,
             rules,
             public: Mutex::new(Public {
                 life: LifeCycle::new(host.lease.is_some()),
-                arrival: None,
                 has_second_name: false,
                 epoch: turn_state.epoch,
                 turn: turn_state.turn,
                 checkpoint: None,
                 checkpoint_bytes: 0,
-                capture_error: None,
-                lacks_processes: None,
-                processes_lost: None,
-                diverged: None,
-                identity_lost: None,
-                programs_at_risk: None,
                 instance: None,
-                init: None,
                 proxy: None,
                 egress: None,
                 oom_kills: 0,
                 limits: None,
-                joined_epochs: None,
                 lacks_user_namespace: false,
             }),
             id,
@@ -291,7 +283,7 @@ impl Sandbox {
             dir,
             running_commands: RunningCommands::default(),
             file_tools: FileTools::default(),
-            log: LogKeeper::default(),
+            log_keeper: LogKeeper::default(),
             order: TurnOrder::new(&config.answers),
             metrics: SandboxMetrics::default(),
             staged_ahead: tokio::sync::Mutex::default(),
@@ -308,6 +300,14 @@ impl Sandbox {
     /// Describes the sandbox for the API.
     pub fn info(&self) -> SandboxInfo {
         let p = self.look().clone();
+        let notices = self.notices.lock().clone();
+        let spec = &self.record.spec;
+        let mut needs = self.record.needs.clone();
+        if spec.group.is_some() && self.settings.limits() != read_limits(spec) {
+            needs = self.resized_record().needs;
+        }
+        let asked = (self.record.skip_untouched_servers).then_some(Ability::UntouchedServers);
+        let warning = asked.and_then(|own| own.find_warning(strip_team(&self.record.name), spec));
         let mut not_covered = not_covered(&self.record);
         if p.lacks_user_namespace {
             not_covered.push(format!("its processes: {NO_USER_NAMESPACE}"));
@@ -324,9 +324,9 @@ impl Sandbox {
                 .sleep
                 .since_ms()
                 .filter(|_| p.life.state() == SandboxState::Dead),
-            lifetime: self.lifetime(),
-            labels: self.labels(),
-            retention_labels: self.retention_labels(),
+            lifetime: self.settings.lifetime(),
+            labels: self.settings.labels(),
+            retention_labels: self.settings.retention_labels(),
             host: None,
             placement: None,
             epoch: p.epoch,
@@ -334,30 +334,31 @@ impl Sandbox {
             checkpoint: p.checkpoint,
             checkpoint_bytes: p.checkpoint_bytes,
             created_ms: self.record.created_ms,
-            capture_error: p.capture_error,
-            lacks_processes: p.lacks_processes,
-            processes_lost: p.processes_lost,
-            identity_lost: p.identity_lost,
-            programs_at_risk: p.programs_at_risk,
+            capture_error: notices.capture_error,
+            lacks_processes: notices.lacks_processes,
+            processes_lost: notices.processes_lost,
+            identity_lost: notices.identity_lost,
+            programs_at_risk: notices.programs_at_risk,
             durability: self.record.durability,
             skip_untouched_servers: self.record.skip_untouched_servers,
-            diverged: p.diverged,
+            diverged: notices.diverged,
             waiting_writes: (p.egress.iter())
                 .flat_map(|proxy| proxy.ledger.list_waiting(MAX_WAITING_WRITES))
                 .collect(),
             not_covered,
             ignore: self.ignore.clone(),
             agent: self.record.agent.clone(),
-            needs: self.record.needs.clone(),
+            needs,
+            warnings: Vec::from_iter(warning),
             volumes: self.record.volumes.clone(),
             last_death: p.life.last_death().cloned(),
             stranded: None,
-            arrival: p.arrival,
+            arrival: notices.arrival,
             activity: self.metrics.activity(),
             oom_kills: p.oom_kills,
             memory_limit_raised: p.instance.is_some_and(|i| i.is_memory_limit_raised()),
             isolation: self.record.spec.isolation,
-            limits: p.limits.unwrap_or_else(|| self.limits()),
+            limits: p.limits.unwrap_or_else(|| self.settings.limits()),
         }
     }
 
@@ -393,17 +394,11 @@ impl Sandbox {
         p.checkpoint_bytes = previous.map_or(0, |(_, manifest)| manifest.logical_bytes());
         let running = turn_state.running.as_ref();
         p.instance = running.map(|r| r.instance.clone());
-        p.init = running.map(|r| r.init.clone());
         p.proxy = running.and_then(|r| Some(r.proxy.as_ref()?.proxy.clone()));
         p.egress = running.and_then(|r| Some(r.egress.as_ref()?.proxy.clone()));
         p.limits = running.map(|r| read_limits(&r.local.spec));
         p.oom_kills = running.map_or(0, |r| r.local.oom_kills);
         p.lacks_user_namespace = running.is_some_and(|r| r.local.lacks_user_namespace);
-    }
-
-    /// Returns the client of the sandbox's init, if the sandbox runs here.
-    pub(crate) fn init(&self) -> Option<InitClient> {
-        self.public.lock().init.clone()
     }
 
     /// Returns the egress proxy of a filtered sandbox that runs here.
@@ -439,32 +434,50 @@ impl Sandbox {
         self.instance().is_some_and(|own| own.is_same(instance))
     }
 
-    pub(crate) fn set_arrival(&self, arrival: Arrival) {
-        self.public.lock().arrival = Some(arrival);
+    /// Lists the members that run here, without waiting for a turn.
+    pub(crate) fn list_members(&self) -> Vec<Member> {
+        (self.instance()).map_or_else(Vec::new, |instance| instance.list_members().to_vec())
     }
 
-    pub(crate) fn set_capture_error(&self, error: Option<String>) {
-        self.public.lock().capture_error = error;
+    pub(crate) fn log<'a>(&'a self, host: &'a HostContext) -> SandboxLog<'a> {
+        SandboxLog {
+            host,
+            sandbox: self,
+        }
     }
 
-    pub(crate) fn set_lacks_processes(&self, why: Option<String>) {
-        self.public.lock().lacks_processes = why;
+    pub(crate) fn in_store<'a>(&'a self, store: &'a Store) -> RecordInStore<'a> {
+        RecordInStore {
+            store,
+            sandbox: self,
+        }
     }
 
-    pub(crate) fn set_diverged(&self, what: Option<String>) {
-        self.public.lock().diverged = what;
+    /// Notices if the store's counters have begun anew, as they do in a restore from a backup.
+    pub(crate) fn check_versions(&self, stored: &StoredSandbox, asked_at: Instant) {
+        if self.settings.check_versions(stored, asked_at) {
+            self.sleep.forget_version();
+        }
     }
 
-    pub(crate) fn set_processes_lost(&self, why: Option<String>) {
-        self.public.lock().processes_lost = why;
+    /// Notes a version of its record.
+    pub(crate) fn learn_record(&self, version: u64, record: &SandboxRecord) {
+        self.sleep.learn(version, record.asleep_since_ms);
+        self.settings.learn_record(version, record);
     }
 
-    pub(crate) fn set_programs_at_risk(&self, warning: Option<String>) {
-        self.public.lock().programs_at_risk = warning;
+    /// Returns its record with its present limits.
+    pub(crate) fn resized_record(&self) -> SandboxRecord {
+        let mut record = self.record.clone();
+        record.resize(self.settings.limits());
+        record
     }
 
-    pub(crate) fn set_identity_lost(&self, why: Option<String>) {
-        self.public.lock().identity_lost = why;
+    /// Waits for a checkpoint that follows a result, since the caller may be about to name it.
+    pub(crate) async fn wait_for_deferred_checkpoint(&self) {
+        if self.record.durability == ResultDurability::Journaled {
+            drop(self.lock_turn_state().await);
+        }
     }
 
     /// Returns the name of its present instance.

@@ -1,6 +1,6 @@
 //! The commands of a sandbox that have started, and whose turn has not ended. `operations/exec/`
 //! opens and closes them, and `host/launcher.rs` reopens them after a restore or a restart of the
-//! daemon. `container/observe.rs` counts them as processes.
+//! daemon. `turn/control.rs` counts them as processes.
 //!
 //! The checkpoint of another turn holds their effects. It must then hold init too, which knows
 //! their keys and results: otherwise a restore would let them run a second time. There is one
@@ -30,7 +30,7 @@ struct OpenJob {
     troubles: JobTroubles,
 }
 
-/// What the machine did to a job while this host knew the job.
+/// The incidents and freezes of a job, since this host has known the job.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct JobTroubles {
     pub(crate) incidents: Incidents,

@@ -172,6 +172,12 @@ impl SandboxRecord {
         json
     }
 
+    pub(crate) fn add_need(&mut self, need: &str) {
+        if !self.needs.iter().any(|own| own == need) {
+            self.needs.push(need.into());
+        }
+    }
+
     pub(crate) fn iter_written_volumes(&self) -> impl Iterator<Item = &AttachedVolume> {
         (self.volumes.iter()).filter(|volume| volume.access == VolumeAccess::Write)
     }

@@ -8,7 +8,7 @@ use tidepool_runtime::{Key, SandboxSpec};
 use crate::backend::offer_files_only;
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
-use crate::sandbox::limits::raise_limits;
+use crate::sandbox::limits::{raise_limits, set_cpu_limit};
 use crate::sandbox::record::SandboxRecord;
 use crate::store::checkpoint_notes::CheckpointNotes;
 use crate::store::records::is_unsealed;
@@ -93,12 +93,10 @@ impl HostContext {
         record: &SandboxRecord,
         manifest: &Manifest,
     ) -> Result<SandboxSpec> {
-        let spec = SandboxSpec {
-            // A fork may have another limit and other rules than the checkpoint that it began with.
-            filtered: record.spec.filtered,
-            cpu_millis: record.spec.cpu_millis,
-            ..self.store.open_spec(manifest)?
-        };
+        let mut spec = self.store.open_spec(manifest)?;
+        // A fork may have another limit and other rules than the checkpoint that it began with.
+        spec.filtered = record.spec.filtered;
+        set_cpu_limit(&mut spec, record.spec.cpu_millis);
         Ok(self.limits.complete(spec, 0))
     }
 

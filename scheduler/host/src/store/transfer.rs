@@ -48,6 +48,7 @@ impl From<tidepool_store_client::ClientError> for HostError {
     fn from(e: tidepool_store_client::ClientError) -> Self {
         HostError {
             obstacle: e.is_disk_full().then_some(Obstacle::DiskFull),
+            refusal: e.reason(),
             ..HostError::new(e.kind(), format!("store: {}", chain(&e))).with_source(e)
         }
     }

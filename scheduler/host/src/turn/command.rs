@@ -1,5 +1,5 @@
 //! The occasion of a turn: a command that ended, a request of an agent, or a wish for a checkpoint.
-//! Callers pass it to `Sandbox::end_turn`.
+//! Callers pass it to `Turns::end_turn`.
 
 use tidepool_proto::GcRound;
 use tidepool_proto::api::Incidents;

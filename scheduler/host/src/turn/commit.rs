@@ -1,4 +1,4 @@
-//! Committing a captured turn, also while a collection of unused chunks begins. `Sandbox::end_turn`
+//! Committing a captured turn, also while a collection of unused chunks begins. `Turns::end_turn`
 //! commits captures here, and `agent/turn.rs` answers.
 
 use std::collections::HashSet;
@@ -12,10 +12,11 @@ use crate::context::HostContext;
 use crate::engine::Stage;
 use crate::error::{HostError, Obstacle, Result};
 use crate::metrics::METRICS;
+use crate::sandbox::TurnState;
 use crate::sandbox::record::SandboxRecord;
-use crate::sandbox::{Sandbox, TurnState};
 use crate::store::records::StoredTurn;
 use crate::store::transfer::{PIN_AGAIN, Uploaded};
+use crate::turn::Turns;
 use crate::turn::command::FinishedCommand;
 use crate::turn::record::{NewCheckpoint, NewTurn};
 
@@ -78,17 +79,16 @@ impl NewTurn<'_> {
     }
 }
 
-impl Sandbox {
+impl Turns<'_> {
     /// Commits a turn that names an existing checkpoint.
     pub(crate) async fn commit_record(
-        &self,
-        host: &HostContext,
+        self,
         state: &mut TurnState,
         record: &TurnRecord,
     ) -> Result<()> {
-        let (key, sealed) = host.store.seal_turn(self.id, record);
+        let (key, sealed) = self.host.store.seal_turn(self.sandbox.id, record);
         let commit = Commit {
-            sandbox: self.id,
+            sandbox: self.sandbox.id,
             epoch: state.epoch,
             turn: record.turn,
             key,
@@ -98,7 +98,7 @@ impl Sandbox {
             round: GcRound::NONE,
             base: Some(record.checkpoint),
         };
-        host.store.client.commit(commit).await?;
+        self.host.store.client.commit(commit).await?;
         state.turn = record.turn;
         Ok(())
     }

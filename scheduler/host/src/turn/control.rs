@@ -1,10 +1,11 @@
 //! The host's side of a capture: the verdict, and the order with answers and the lease.
-//! `Sandbox::end_turn` lends it to the instance's capturer.
+//! `Turns::end_turn` lends it to the instance's capturer.
 
 use async_trait::async_trait;
 use tidepool_proto::api::SandboxState;
 use tidepool_scheduler_core::capture_policy::{CapturePlan, ProcessDemand, TurnEffects, decide};
 
+use crate::backend::abilities::Ability;
 use crate::backend::capturer::{TurnControl, UntouchedServers};
 use crate::context::HostContext;
 use crate::error::Result;
@@ -32,7 +33,10 @@ impl EndingTurn<'_> {
     }
 
     pub(super) fn choose_for_untouched(&self, command: &FinishedCommand) -> UntouchedServers {
-        if !self.sandbox.record.skip_untouched_servers || command.is_last {
+        let record = &self.sandbox.record;
+        let skips =
+            record.skip_untouched_servers && Ability::UntouchedServers.works_for(&record.spec);
+        if !skips || command.is_last {
             UntouchedServers::Dump
         } else if command.may_keep_dump && self.jobs.are_dumped() && !self.are_jobs_unlisted {
             UntouchedServers::Keep

@@ -4,7 +4,6 @@
 //! Only a checkpoint or a rollback may follow such a turn. So a command has to run again exactly if
 //! its turn is the newest one: `docs/design/66-journaled-results.md`.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
@@ -13,11 +12,11 @@ use tidepool_proto::turn::{TurnRecord, Verdict};
 use tidepool_proto::{Epoch, ErrorKind, TurnNo};
 use tidepool_store_client::Commit;
 
-use crate::context::HostContext;
 use crate::error::{HostError, Result};
+use crate::sandbox::TurnState;
 use crate::sandbox::order::Boundary;
-use crate::sandbox::{Sandbox, TurnState};
 use crate::store::records::{StoredTurn, name_deferred_checkpoint};
+use crate::turn::Turns;
 use crate::turn::command::FinishedCommand;
 use crate::turn::commit::commit_turn;
 use crate::turn::record::build_host_record;
@@ -41,11 +40,10 @@ impl Rerun {
     }
 }
 
-impl Sandbox {
+impl Turns<'_> {
     /// Commits the result of a command without a checkpoint. `rerun` is an encoded [`Rerun`].
     pub(crate) async fn journal_result(
-        &self,
-        host: &HostContext,
+        self,
         state: &mut TurnState,
         command: FinishedCommand,
         rerun: Vec<u8>,
@@ -53,18 +51,17 @@ impl Sandbox {
         let turn = TurnNo(state.turn.0 + 1);
         // Set first: the store may have a failed commit all the same.
         state.unsaved = Some(turn);
-        let committed = self.commit_result(host, state, command, rerun).await;
+        let committed = self.commit_result(state, command, rerun).await;
         match &committed {
             Ok(_) => state.turn = turn,
             Err(_) => state.forget_observations(),
         }
-        self.publish(state);
-        committed.map_err(|e| self.explain_failure(state, e))
+        self.sandbox.publish(state);
+        committed.map_err(|e| self.sandbox.explain_failure(state, e))
     }
 
     async fn commit_result(
-        &self,
-        host: &HostContext,
+        self,
         state: &TurnState,
         command: FinishedCommand,
         rerun: Vec<u8>,
@@ -77,12 +74,13 @@ impl Sandbox {
         };
         let mut record =
             build_host_record(turn, &command.key, command.command, Verdict::Clean, *base);
-        let upload = self.begin_upload(host, &command.priority);
-        let result = output.journal(&host.store.key, &upload).await;
+        let upload = self.begin_upload(&command.priority);
+        let result = output.journal(&self.host.store.key, &upload).await;
         let uploaded = upload.finish().await?;
         record.result.insert(result?).rerun = Some(rerun);
         if let Some(proxy) = state.running.as_ref().and_then(|r| r.proxy.as_ref()) {
-            record.conversation.unseen_from = proxy.journal.find_unseen_from(&host.store).await?;
+            record.conversation.unseen_from =
+                proxy.journal.find_unseen_from(&self.host.store).await?;
         }
         if let Some(ledger) = state.running.as_ref().and_then(|r| r.ledger()) {
             record.evidence.add_egress(&ledger.notes.list_untold());
@@ -92,10 +90,10 @@ impl Sandbox {
         record.stats.sent_bytes = uploaded.sent.bytes;
         record.stats.sent_chunks = uploaded.sent.chunks;
         record.stats.exposed_us = since.elapsed().as_micros() as u64;
-        let (key, sealed) = host.store.seal_turn(self.id, &record);
+        let (key, sealed) = self.host.store.seal_turn(self.sandbox.id, &record);
         let bytes = sealed.len();
         let commit = Commit {
-            sandbox: self.id,
+            sandbox: self.sandbox.id,
             epoch: state.epoch,
             turn,
             key,
@@ -105,18 +103,17 @@ impl Sandbox {
             round: uploaded.sent.round,
             base: Some(*base),
         };
-        commit_turn(host, &self.record, commit, &uploaded.names).await?;
+        commit_turn(self.host, &self.sandbox.record, commit, &uploaded.names).await?;
         Ok(StoredTurn { record, bytes }.info())
     }
 
     /// Saves the effects of the newest turn, if only its result is committed.
     pub(crate) async fn take_deferred_checkpoint(
-        &self,
-        host: &Arc<HostContext>,
+        self,
         state: &mut TurnState,
         boundary: Option<&Boundary>,
     ) -> Result<()> {
-        self.refresh(host, state).await?;
+        self.refresh(state).await?;
         // Otherwise its commit has failed, or a checkpoint that seemed to fail is committed.
         state.unsaved = state.unsaved.filter(|turn| *turn == state.turn);
         let Some(turn) = state.unsaved else {
@@ -124,25 +121,15 @@ impl Sandbox {
         };
         let description = format!("(checkpoint of turn {turn})");
         let command = FinishedCommand::of_command(name_deferred_checkpoint(turn), description);
-        let ended = self.end_turn(host, state, command, boundary).await;
+        let ended = self.end_turn(state, command, boundary).await;
         ended.map(drop)
     }
 
-    /// Waits for a checkpoint that follows a result, since the caller may be about to name it.
-    pub(crate) async fn wait_for_deferred_checkpoint(&self) {
-        if self.record.durability == ResultDurability::Journaled {
-            drop(self.lock_turn_state().await);
-        }
-    }
-
     /// Reads the newest turn, if this sandbox can have one without a checkpoint.
-    pub(crate) async fn load_newest_if_journaled(
-        &self,
-        host: &HostContext,
-    ) -> Result<Option<TurnRecord>> {
-        match self.record.durability {
+    pub(crate) async fn load_newest_if_journaled(self) -> Result<Option<TurnRecord>> {
+        match self.sandbox.record.durability {
             ResultDurability::Committed => Ok(None),
-            ResultDurability::Journaled => host.store.newest_turn(self.id).await,
+            ResultDurability::Journaled => self.host.store.newest_turn(self.sandbox.id).await,
         }
     }
 }

@@ -104,7 +104,7 @@ async fn take_checkpoint(host: &Arc<HostContext>, sandbox: &Sandbox, guard: Turn
         boundary,
     } = guard;
     if state.find_unsaved_pause().is_some() {
-        let saved = sandbox.save_pause(host, &mut state).await;
+        let saved = sandbox.turns(host).save_pause(&mut state).await;
         drop(state);
         return saved.unwrap_or(false);
     }
@@ -124,7 +124,7 @@ async fn take_checkpoint(host: &Arc<HostContext>, sandbox: &Sandbox, guard: Turn
         std::future::pending().await
     };
     let committed = tokio::select! {
-        turn = sandbox.end_turn(host, &mut state, turn, Some(&boundary)) => turn.is_ok(),
+        turn = sandbox.turns(host).end_turn(&mut state, turn, Some(&boundary)) => turn.is_ok(),
         never = hurry => never,
     };
     // The next turn must find the state free when the boundary ends.

@@ -80,7 +80,7 @@ async fn repeat_checkpoints(
             std::future::pending().await
         };
         let turn = tokio::select! {
-            turn = sandbox.end_turn(&host, &mut state, request, Some(&boundary)) => turn,
+            turn = sandbox.turns(&host).end_turn(&mut state, request, Some(&boundary)) => turn,
             never = hurry => never,
         };
         // A failed turn counts as frozen throughout, so that slow failures are retried less often.

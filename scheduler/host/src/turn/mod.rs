@@ -1,6 +1,6 @@
 //! The end of a turn: observe, decide, capture, commit, remember.
 //!
-//! [`Sandbox::end_turn`] runs the steps. The instance's capturer observes, captures and remembers.
+//! [`Turns::end_turn`] runs the steps. The instance's capturer observes, captures and remembers.
 //! [`control`] decides by the rules in `scheduler/core`, and [`record`] and [`commit`] follow.
 //! [`interval`] ends turns while a long command runs, and [`idle`] while none does.
 //! [`deferred`] puts the checkpoint after the result. [`space`] makes turns wait for a collection.
@@ -18,7 +18,6 @@ mod pause;
 pub(crate) mod record;
 mod space;
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use tidepool_proto::TurnNo;
@@ -30,7 +29,7 @@ use crate::clock::now_ms;
 use crate::context::HostContext;
 use crate::engine::Priority;
 use crate::error::{Obstacle, Result};
-use crate::sandbox::hooks::Hook;
+use crate::sandbox::hooks::{Hook, run_hook};
 use crate::sandbox::order::Boundary;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::store::output::CommandOutput;
@@ -44,63 +43,79 @@ use crate::turn::space::{free_space_for_turn, note_refusal, slow_down_writer};
 /// How often a turn is captured again after it has met an [`Obstacle`].
 const SECOND_ATTEMPTS: usize = 3;
 
+/// Takes and commits the turns of one sandbox.
+#[derive(Clone, Copy)]
+pub(crate) struct Turns<'a> {
+    host: &'a HostContext,
+    sandbox: &'a Sandbox,
+}
+
 impl Sandbox {
+    pub(crate) fn turns<'a>(&'a self, host: &'a HostContext) -> Turns<'a> {
+        Turns {
+            host,
+            sandbox: self,
+        }
+    }
+}
+
+impl Turns<'_> {
     /// Ends a turn. Afterwards its record, and its checkpoint if it needs one, are committed.
     ///
     /// With `boundary`, agents get answers again right after the capture, before the commit.
-    #[tracing::instrument(name = "turn", level = "debug", skip_all, fields(sandbox = %self.id))]
+    #[tracing::instrument(name = "turn", level = "debug", skip_all, fields(sandbox = %self.sandbox.id))]
     pub(crate) async fn end_turn(
-        &self,
-        host: &Arc<HostContext>,
+        self,
         state: &mut TurnState,
         command: FinishedCommand,
         boundary: Option<&Boundary>,
     ) -> Result<TurnInfo> {
         let had_image = state.has_process_image();
-        let mut ended = self.try_end_turn(host, state, &command, boundary).await;
+        let mut ended = self.try_end_turn(state, &command, boundary).await;
         for _ in 0..SECOND_ATTEMPTS {
             let Some(obstacle) = find_obstacle(&ended, state) else {
                 break;
             };
-            tracing::info!(sandbox = %self.record.name, ?obstacle, "capturing a turn again");
+            tracing::info!(sandbox = %self.sandbox.record.name, ?obstacle, "capturing a turn again");
             state.forget_observations();
-            let may_improve = obstacle != Obstacle::DiskFull || free_space_for_turn(host).await;
-            ended = self.try_end_turn(host, state, &command, None).await;
+            let may_improve =
+                obstacle != Obstacle::DiskFull || free_space_for_turn(self.host).await;
+            ended = self.try_end_turn(state, &command, None).await;
             if !may_improve {
                 break;
             }
         }
         if let Err(e) = &ended {
-            tracing::warn!(sandbox = %self.record.name, error = %e, "cannot commit a turn");
-            self.metrics().count_failed_turn();
+            tracing::warn!(sandbox = %self.sandbox.record.name, error = %e, "cannot commit a turn");
+            self.sandbox.metrics().count_failed_turn();
             state.forget_observations();
         }
-        note_refusal(host, &ended);
-        self.set_capture_error(ended.as_ref().err().map(|e| e.message.clone()));
+        note_refusal(self.host, &ended);
+        self.sandbox.notices.lock().capture_error = ended.as_ref().err().map(|e| e.message.clone());
         if let Ok(turn) = &ended {
-            self.set_lacks_processes(turn.evidence.lacks_processes().map(String::from));
+            self.sandbox.notices.lock().lacks_processes =
+                turn.evidence.lacks_processes().map(String::from);
         }
-        self.publish(state);
+        self.sandbox.publish(state);
         if let Ok(turn) = &ended {
             if state.has_process_image() || turn.evidence.lacks_processes().is_some() {
-                self.save_log_soon();
+                self.sandbox.log_keeper.save_soon();
             } else if had_image {
                 // The next restore starts a new init, which lacks the log of the ended processes.
-                self.save_log(host, state).await;
+                self.sandbox.log(self.host).save(state).await;
             }
-            slow_down_writer(host, turn.stats.sent_bytes).await;
+            slow_down_writer(self.host, turn.stats.sent_bytes).await;
         }
-        ended.map_err(|e| self.explain_failure(state, e))
+        ended.map_err(|e| self.sandbox.explain_failure(state, e))
     }
 
     async fn try_end_turn(
-        &self,
-        host: &Arc<HostContext>,
+        self,
         state: &mut TurnState,
         command: &FinishedCommand,
         boundary: Option<&Boundary>,
     ) -> Result<TurnInfo> {
-        self.refresh(host, state).await?;
+        self.refresh(state).await?;
         let end = EndOfCommand {
             at: Instant::now(),
             ms: now_ms(),
@@ -108,23 +123,23 @@ impl Sandbox {
         let number = TurnNo(state.turn.0 + 1);
         let previous = state.previous.as_ref();
         let Some(running) = state.running.as_mut() else {
-            return Err(self.describe_absence());
+            return Err(self.sandbox.describe_absence());
         };
 
-        let unseen_from = running.find_unseen_answer(host).await?;
-        self.run_hook(running, Hook::BeforeCheckpoint).await;
+        let unseen_from = running.find_unseen_answer(self.host).await?;
+        run_hook(self.sandbox, running, Hook::BeforeCheckpoint).await;
         // Before a freeze, so that programs can still read the responses to their writes.
         let hold = match running.ledger() {
             Some(ledger) => Some(ledger.hold_writes().await),
             None => None,
         };
         if command.is_last {
-            self.freeze_until_end(host, running).await?;
+            self.freeze_until_end(running).await?;
         }
-        let upload = self.begin_upload(host, &command.priority);
+        let upload = self.begin_upload(&command.priority);
         let ending = EndingTurn {
-            host,
-            sandbox: self,
+            host: self.host,
+            sandbox: self.sandbox,
             local: &running.local,
             jobs: &running.jobs,
             are_jobs_unlisted: running.are_jobs_unlisted,
@@ -136,7 +151,7 @@ impl Sandbox {
             priority: &command.priority,
             previous,
             // A resumable agent resumes from files that the rules may ignore.
-            rules: (!command.is_files_only).then(|| self.rules()),
+            rules: (!command.is_files_only).then(|| self.sandbox.rules()),
             is_whole: command.is_whole,
             processes: ending.choose_demand(command),
             untouched: ending.choose_for_untouched(command),
@@ -144,7 +159,8 @@ impl Sandbox {
         let capture = running.capturer.capture(&request).await;
         let ledger = hold.map(|hold| hold.mark.clone()).unwrap_or_default();
         let output = command.output.clone();
-        let (mut capture, result, uploaded) = finish_upload(host, upload, capture, output).await?;
+        let (mut capture, result, uploaded) =
+            finish_upload(self.host, upload, capture, output).await?;
         running.capturer.allow_commit(&capture).await?;
         running.instance.retry_memory_limit().await;
         // Nobody reads the turn of an interval: the end of its command tells of these calls.
@@ -154,14 +170,19 @@ impl Sandbox {
             let line = Evidence::describe_cut_calls(&calls);
             capture.happened.insert(0, line);
         }
-        if refuse_if_harmed(host, self, running)? {
-            self.note_incident_of(host, running, state.turn, Incident::of_memory_kill());
+        if refuse_if_harmed(self.host, self.sandbox, running)? {
+            self.sandbox.note_incident_of(
+                self.host,
+                running,
+                state.turn,
+                Incident::of_memory_kill(),
+            );
         }
-        let oom_kills = note_oom_kills(host, self, running);
+        let oom_kills = note_oom_kills(self.host, self.sandbox, running);
         capture.happened.splice(..0, oom_kills);
 
         let turn = NewTurn {
-            sandbox: self,
+            sandbox: self.sandbox,
             running,
             epoch: state.epoch,
             number,
@@ -172,14 +193,14 @@ impl Sandbox {
             divergence: state.untold_divergence.as_deref(),
             capture: &capture,
         };
-        let committed = turn.commit(host, command, result, uploaded).await?;
+        let committed = turn.commit(self.host, command, result, uploaded).await?;
 
         if capture.dumped {
             running.jobs.mark_dumped();
         } else if capture.processes.is_none() {
             running.jobs.mark_dropped();
         }
-        self.order().set_kept_dump(capture.kept_dump_at);
+        self.sandbox.order().set_kept_dump(capture.kept_dump_at);
         running.capturer.remember(committed.ignored_chunks).await?;
         if let Some(proxy) = &running.proxy {
             proxy.journal.set_unseen_from(unseen_from);
@@ -198,13 +219,18 @@ impl Sandbox {
     }
 
     /// Opens an upload that takes no more than the sandbox's share of a nearly full disk.
-    pub(crate) fn begin_upload(&self, host: &HostContext, priority: &Priority) -> Upload {
+    pub(crate) fn begin_upload(self, priority: &Priority) -> Upload {
         // Without store addresses, the store runs in this process and fills this host's disk.
-        let is_embedded = host.config.store.is_empty();
-        let share = is_embedded.then(|| host.disks.space.begin_turn(self.taken_disk_space()));
-        let mut upload = host.store.upload(share, priority.clone());
+        let is_embedded = self.host.config.store.is_empty();
+        let share = is_embedded.then(|| {
+            self.host
+                .disks
+                .space
+                .begin_turn(self.sandbox.taken_disk_space())
+        });
+        let mut upload = self.host.store.upload(share, priority.clone());
         // A host that is alone with its own store has no network to cross.
-        if !is_embedded || host.lease.is_some() {
+        if !is_embedded || self.host.lease.is_some() {
             upload.skip_small_pin();
         }
         upload
@@ -212,11 +238,11 @@ impl Sandbox {
 
     /// Asks the store for the newest turn if a commit failed before: the store may have it all the
     /// same.
-    pub(crate) async fn refresh(&self, host: &HostContext, state: &mut TurnState) -> Result<()> {
+    pub(crate) async fn refresh(self, state: &mut TurnState) -> Result<()> {
         if !state.stale {
             return Ok(());
         }
-        if let Some((checkpoint, manifest, turn)) = host.store.head(self.id).await? {
+        if let Some((checkpoint, manifest, turn)) = self.host.store.head(self.sandbox.id).await? {
             state.previous = Some((checkpoint, manifest));
             state.turn = turn;
         }

@@ -1,5 +1,5 @@
 //! Makes turns wait for the store to free space, so that sandboxes cannot write faster than
-//! retention and collections delete. `Sandbox::end_turn` calls this.
+//! retention and collections delete. `Turns::end_turn` calls this.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};

@@ -13,12 +13,13 @@ use tidepool_guest::messages::{Activity, Process, Request, tame_line};
 use tidepool_proto::ChunkName;
 use tidepool_proto::api::SandboxUsage;
 use tidepool_runtime::{
-    Resources, Router, SandboxName, Traffic, count_unread_bytes, signs_of_life,
+    Resources, Router, SandboxName, SandboxSpec, Traffic, count_unread_bytes, signs_of_life,
 };
 use tidepool_scheduler_core::merge::Merge;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::backend::instance::{Instance, ProcessInfo};
+use crate::backend::describe_missing_step;
+use crate::backend::instance::{Instance, Interior, Member, ProcessInfo};
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{Context, HostError, Result};
 use crate::store::history::restore_error;
@@ -34,6 +35,11 @@ const BUSY_QUERY_TIME: Duration = Duration::from_secs(5);
 pub(super) struct MicroVm {
     pub(super) resources: Resources,
     pub(super) name: SandboxName,
+    pub(super) guest: Arc<Guest>,
+    pub(super) member: Member,
+}
+
+pub(super) struct GuestInterior {
     pub(super) guest: Arc<Guest>,
 }
 
@@ -51,6 +57,10 @@ impl ChunkSource for NotingSource<'_> {
 impl Instance for MicroVm {
     fn name(&self) -> &SandboxName {
         &self.name
+    }
+
+    fn list_members(&self) -> &[Member] {
+        std::slice::from_ref(&self.member)
     }
 
     fn is_alive(&self) -> bool {
@@ -75,19 +85,6 @@ impl Instance for MicroVm {
 
     async fn resume(&self) -> Result<()> {
         self.guest.set_paused(false).await
-    }
-
-    async fn connect(&self, port: u16) -> Result<TcpStream> {
-        self.guest.connect(port).await
-    }
-
-    async fn listen(&self, port: u16) -> Result<TcpListener> {
-        let listener = self.guest.vm.listen(port)?;
-        self.guest.forward_port(port).await?;
-        let listener = listener.set_nonblocking(true).map(|()| listener);
-        listener
-            .and_then(TcpListener::from_std)
-            .context("using a listener")
     }
 
     async fn find_router(&self) -> Option<Arc<Router>> {
@@ -116,15 +113,6 @@ impl Instance for MicroVm {
         }
     }
 
-    async fn has_file(&self, path: &str) -> bool {
-        !self.guest.is_paused()
-            && self
-                .guest
-                .ask(Request::HasFile { path: path.into() })
-                .await
-                .unwrap_or(false)
-    }
-
     async fn apply_merge(
         &self,
         merge: Merge,
@@ -140,16 +128,6 @@ impl Instance for MicroVm {
                 .map(|()| merge)
         });
         applied.await
-    }
-
-    async fn list_processes(&self) -> Result<Vec<ProcessInfo>> {
-        let processes: Vec<Process> = self.guest.ask(Request::ListProcesses).await?;
-        let describe = |Process { pid, command, age }| ProcessInfo {
-            pid,
-            argv: vec![tame_line(&command)],
-            age,
-        };
-        Ok(processes.into_iter().map(describe).collect())
     }
 
     async fn read_usage(&self) -> Result<SandboxUsage> {
@@ -184,6 +162,10 @@ impl Instance for MicroVm {
         Ok(free.min(self.guest.identity.shape.disk_bytes))
     }
 
+    async fn change_limits(&self, _spec: &SandboxSpec) -> Result<()> {
+        Err(describe_missing_step("change_limits"))
+    }
+
     fn is_memory_limit_raised(&self) -> bool {
         false
     }
@@ -197,5 +179,40 @@ impl Instance for MicroVm {
     /// QEMU has its files by mounts, which follow a rename.
     fn note_moved_dir(&self, _: &SandboxDir, _: &SandboxDir) -> Result<()> {
         Ok(())
+    }
+}
+
+#[async_trait]
+impl Interior for GuestInterior {
+    async fn connect(&self, port: u16) -> Result<TcpStream> {
+        self.guest.connect(port).await
+    }
+
+    async fn listen(&self, port: u16) -> Result<TcpListener> {
+        let listener = self.guest.vm.listen(port)?;
+        self.guest.forward_port(port).await?;
+        let listener = listener.set_nonblocking(true).map(|()| listener);
+        listener
+            .and_then(TcpListener::from_std)
+            .context("using a listener")
+    }
+
+    async fn has_file(&self, path: &str) -> bool {
+        !self.guest.is_paused()
+            && self
+                .guest
+                .ask(Request::HasFile { path: path.into() })
+                .await
+                .unwrap_or(false)
+    }
+
+    async fn list_processes(&self) -> Result<Vec<ProcessInfo>> {
+        let processes: Vec<Process> = self.guest.ask(Request::ListProcesses).await?;
+        let describe = |Process { pid, command, age }| ProcessInfo {
+            pid,
+            argv: vec![tame_line(&command)],
+            age,
+        };
+        Ok(processes.into_iter().map(describe).collect())
     }
 }

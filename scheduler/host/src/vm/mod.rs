@@ -31,19 +31,17 @@ mod upkeep;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use tidepool_builder::Executor;
-use tidepool_proto::api::{BuildEvent, HostStatus};
+use tidepool_proto::api::HostStatus;
 use tidepool_proto::manifest::{Compat, Manifest};
 use tidepool_proto::{SandboxId, needs};
+use tidepool_runtime::SandboxName;
 use tidepool_runtime::vm::{Accelerator, CpuModel, Note};
-use tidepool_runtime::{SandboxName, SandboxSpec};
-use tokio::sync::mpsc;
 
 use self::host::VmHost;
 use self::staging::StagedVm;
 use crate::backend::{Adoption, Backend, EndCauses, Launch, Staged, Started};
 use crate::disks::failures::DiskFailure;
-use crate::error::{HostError, Result};
+use crate::error::Result;
 use crate::progress::Reporter;
 use crate::store::checkpoint_notes::CheckpointNotes;
 
@@ -107,15 +105,6 @@ impl Backend for VmBackend {
     /// A machine brings its kernel and the model of its CPU. Staging checks the rest.
     fn list_misfits(&self, _needed: &Compat, _notes: &CheckpointNotes) -> Vec<String> {
         Vec::new()
-    }
-
-    fn open_executor(
-        &self,
-        _spec: SandboxSpec,
-        _client: mpsc::Sender<BuildEvent>,
-    ) -> Result<Box<dyn Executor>> {
-        let text = "the commands of a build cannot run in a microVM";
-        Err(HostError::invalid(text))
     }
 
     fn explain_end(&self, name: &SandboxName) -> EndCauses {

@@ -11,6 +11,7 @@ use tidepool_runtime::vm::Note;
 use tidepool_runtime::vm::inside::FirstFiles;
 use tidepool_runtime::{INIT_PORT, InitClient, SandboxError};
 
+use crate::backend::instance::Member;
 use crate::backend::{Adoption, Launch, Started, offer_files_only};
 use crate::error::{Context, HostError, Result};
 use crate::progress::Reporter;
@@ -18,7 +19,7 @@ use crate::vm::capturer::{Known, VmCapturer};
 use crate::vm::files::Base;
 use crate::vm::guest::{Guest, Identity};
 use crate::vm::host::VmHost;
-use crate::vm::instance::MicroVm;
+use crate::vm::instance::{GuestInterior, MicroVm};
 use crate::vm::last_saved::LastSaved;
 use crate::vm::link::Chunks;
 use crate::vm::machine::StoredPages;
@@ -207,13 +208,16 @@ fn hand_over(
                 .map_err(|e| SandboxError::Init(e.message))
         }
     };
+    let inside = Arc::new(GuestInterior {
+        guest: guest.clone(),
+    });
     Started {
-        init: InitClient::new(dial, launch.init_key),
         capturer: Box::new(VmCapturer::new(host.clone(), guest.clone(), known, pages)),
         instance: Arc::new(MicroVm {
             resources: host.vms.resources().clone(),
             name: launch.name.clone(),
             guest,
+            member: Member::alone(InitClient::new(dial, launch.init_key), inside),
         }),
         pristine: None,
         identity_lost: None,

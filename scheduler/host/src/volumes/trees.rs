@@ -69,6 +69,14 @@ pub(crate) async fn edit_trees<T: Send + 'static>(
     store: &Store,
     edit: impl FnOnce(&mut TreeAccess<'_>) -> Result<T, SubtreeError> + Send + 'static,
 ) -> Result<(T, Pinned)> {
+    edit_trees_with(store, move |access| Ok(edit(access)?)).await
+}
+
+/// As [`edit_trees`], for work that has errors of the host too.
+pub(crate) async fn edit_trees_with<T: Send + 'static>(
+    store: &Store,
+    edit: impl FnOnce(&mut TreeAccess<'_>) -> Result<T> + Send + 'static,
+) -> Result<(T, Pinned)> {
     let upload = store.upload(None, Priority::new(Urgency::Waiting));
     let (key, mut source, mut sink) = (store.key.clone(), store.fetcher(), upload.sink());
     let edited = tasks::spawn_blocking(move || {

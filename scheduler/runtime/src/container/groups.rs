@@ -19,7 +19,9 @@ impl Containers {
         spec: &SandboxSpec,
     ) -> Result<Vec<SandboxName>> {
         let Some(plan) = &spec.group else {
-            return Err(SandboxError::Invalid(format!("{name} is no group")));
+            return Err(SandboxError::Invalid(format!(
+                "{name} lacks the plan of a group"
+            )));
         };
         let claim = async {
             let record = self.resources.claim(name, spec, None).await?;

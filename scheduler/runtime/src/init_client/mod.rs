@@ -5,7 +5,6 @@
 
 mod connection;
 mod job;
-pub(crate) mod refusals;
 pub(crate) mod setup;
 
 pub use job::{Finished, Job, JobControl, JobEvent};

@@ -38,7 +38,7 @@ impl FirstFiles {
     }
 
     /// Replaces the host name and the hosts file of the image, as container engines do.
-    pub(crate) fn replace_names(&self, root: &Path, hosts: &str) -> Result<()> {
+    pub fn replace_names(&self, root: &Path, hosts: &str) -> Result<()> {
         for (name, text) in [
             ("hostname", &*format!("{}\n", self.hostname)),
             ("hosts", hosts),

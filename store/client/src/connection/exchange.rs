@@ -138,7 +138,8 @@ async fn transfer(
         Some(response::Op::Error(e)) => {
             let error = ClientError::new(wire::kind_from_code(e.kind), e.text)
                 .with_upload_again(e.upload_again)
-                .with_disk_full(e.disk_full);
+                .with_disk_full(e.disk_full)
+                .with_reason(e.reason);
             Err(if e.again {
                 AttemptError::Retry(error)
             } else {

@@ -14,7 +14,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::MAX_KEY;
 use tidepool_proto::wire::{ANSWER_BYTES, WireError, array, join_names, request, response};
-use tidepool_proto::{CheckpointId, ErrorKind, GroupId, SandboxId, TurnNo};
+use tidepool_proto::{CheckpointId, ErrorKind, GroupId, RefusalReason, SandboxId, TurnNo};
 use tidepool_store_state_machine::keys::{self, Table};
 use tidepool_store_state_machine::{
     Command, DomainScope, ManifestRow, Reply, SandboxState, decode_number, decode_sandbox_id, op,
@@ -93,7 +93,7 @@ pub(super) async fn create_under_name(
                     _ => {
                         // The owner may be in another domain: do not name it.
                         let text = format!("another sandbox has the name {name:.80}");
-                        return Err(conflict(text));
+                        return Err(conflict(text).because(RefusalReason::NameTaken));
                     }
                 }
             }

@@ -9,7 +9,7 @@
 use bytes::Bytes;
 use tidepool_proto::hosts::{Assignment, HostState, LeaveSandbox, MAX_REASON};
 use tidepool_proto::needs::{check_names, check_needs};
-use tidepool_proto::{DomainId, ErrorKind, HostId, SandboxId};
+use tidepool_proto::{DomainId, ErrorKind, HostId, RefusalReason, SandboxId};
 
 use super::hosts::parse_host_id;
 use super::sandboxes::missing_sandbox;
@@ -133,10 +133,13 @@ fn check_new_holder(state: &dyn KvRead, host: HostId, domain: &DomainId) -> Resu
     let host_state = record.as_ref().map(|record| host_state(Some(record)));
     match host_state {
         Some(HostState::Active) => Ok(()),
-        Some(other) => refuse(
-            ErrorKind::Conflict,
-            format!("host {host} is {} and takes no sandboxes", other.name()),
-        ),
+        Some(other) => {
+            let text = format!("host {host} is {} and takes no sandboxes", other.name());
+            Err(Refusal {
+                reason: Some(RefusalReason::HostClosed),
+                ..Refusal::new(ErrorKind::Conflict, text)
+            })
+        }
         None => refuse(
             ErrorKind::NotFound,
             format!("domain {domain} has no host {host}"),

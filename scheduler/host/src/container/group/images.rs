@@ -6,85 +6,103 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use tidepool_basics::tasks;
 use tidepool_fs::capture::capture_tree;
 use tidepool_fs::images::{TreePart, join_trees, split_tree};
 use tidepool_fs::restore::{RestoreOptions, restore_tree};
-use tidepool_fs::{CaptureOptions, ChunkSink, ChunkSource};
+use tidepool_fs::{CaptureOptions, ChunkSource};
 use tidepool_proto::manifest::{Compat, ProcessImage};
-use tidepool_proto::{DomainKey, ErrorKind, TreeId};
-use tidepool_runtime::SandboxSpec;
+use tidepool_proto::{ErrorKind, TreeId};
 use tidepool_scheduler_core::groups::GroupSpec;
 
 use crate::container::host::ContainerHost;
-use crate::container::memory::shared_images::StagedImages;
-use crate::container::memory::staged_images::ImageOrder;
 use crate::error::{Context, HostError, Result};
-use crate::progress::Reporter;
 use crate::state::state_dir::StagingDir;
 use crate::store::history::restore_error;
-use crate::store::transfer::source_error;
+use crate::store::transfer::{Upload, source_error};
 
 /// The directory with the connections, and with [`SIZES_FILE`]. No service can have its name.
 const SHARED_DIR: &str = ".group";
 const SIZES_FILE: &str = "members.json";
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub(super) struct ImageSize {
-    pub(super) bytes: u64,
+pub(crate) struct ImageSize {
+    pub(crate) bytes: u64,
     /// Processes besides init.
-    pub(super) count: u32,
+    pub(crate) count: u32,
 }
 
 #[derive(Clone)]
-pub(super) struct MemberImage {
-    pub(super) part: TreePart,
-    pub(super) size: ImageSize,
+pub(crate) struct MemberImage {
+    pub(crate) part: TreePart,
+    pub(crate) size: ImageSize,
+}
+
+impl MemberImage {
+    pub(crate) fn describe(&self, dumped_on: &Compat) -> ProcessImage {
+        ProcessImage {
+            tree: self.part.tree,
+            bytes: self.size.bytes,
+            count: self.size.count,
+            compat: dumped_on.clone(),
+        }
+    }
 }
 
 #[derive(Clone)]
 pub(crate) struct GroupImages {
-    pub(super) whole: ProcessImage,
-    pub(super) members: Vec<MemberImage>,
+    pub(crate) whole: ProcessImage,
+    pub(crate) members: Vec<MemberImage>,
 }
 
-/// The fetched process images of a group.
+/// The parts of a group's process image, and the directory with its connections.
 pub(crate) struct StagedGroup {
     pub(crate) images: GroupImages,
-    pub(super) members: Vec<Arc<StagedImages>>,
-    pub(super) shared: StagingDir,
-    pub(super) dumped_on: Compat,
+    pub(crate) shared: StagingDir,
 }
 
-/// Stores the images of all members, with the connections in `shared`, as one tree. Blocks.
-pub(super) fn join_dumps(
-    (plan, members): (&GroupSpec, Vec<MemberImage>),
-    shared: &Path,
-    (key, compat): (&DomainKey, Compat),
-    sink: &mut dyn ChunkSink,
+/// Stores the images of all members, with the connections in `shared`, as one tree.
+pub(crate) async fn join_dumps(
+    host: &ContainerHost,
+    plan: Arc<GroupSpec>,
+    members: Vec<MemberImage>,
+    shared: StagingDir,
+    upload: &Upload,
 ) -> Result<GroupImages> {
-    let sizes = Vec::from_iter(members.iter().map(|member| member.size));
-    let json = serde_json::to_vec(&sizes).expect("sizes have only text keys");
-    std::fs::write(shared.join(SIZES_FILE), json).context("noting the sizes of process images")?;
-    let captured = capture_tree(shared, key, CaptureOptions::default(), None, sink);
-    let captured = captured.map_err(HostError::caused_by)?;
-    let own = TreePart {
-        tree: captured.tree,
-        root: captured.index.root_node(),
+    let key = host.store.key.clone();
+    let compat = host.compat.clone();
+    let mut sink = upload.sink();
+    let join = move || {
+        let sizes = Vec::from_iter(members.iter().map(|member| member.size));
+        let json = serde_json::to_vec(&sizes).expect("sizes have only text keys");
+        let noted = std::fs::write(shared.path().join(SIZES_FILE), json);
+        noted.context("noting the sizes of process images")?;
+        let captured = capture_tree(
+            shared.path(),
+            &key,
+            CaptureOptions::default(),
+            None,
+            &mut sink,
+        );
+        let captured = captured.map_err(HostError::caused_by)?;
+        let own = TreePart {
+            tree: captured.tree,
+            root: captured.index.root_node(),
+        };
+        let mut parts = BTreeMap::from([(SHARED_DIR.to_owned(), own)]);
+        for (service, member) in plan.services().iter().zip(&members) {
+            parts.insert(service.name.clone(), member.part.clone());
+        }
+        let whole = ProcessImage {
+            tree: join_trees(&parts, &key, &mut sink).map_err(HostError::caused_by)?,
+            bytes: captured.bytes + sizes.iter().map(|size| size.bytes).sum::<u64>(),
+            count: (sizes.iter()).fold(0, |all, size| size.count.saturating_add(all)),
+            compat,
+        };
+        Ok(GroupImages { whole, members })
     };
-    let mut parts = BTreeMap::from([(SHARED_DIR.to_owned(), own)]);
-    for (service, member) in plan.services().iter().zip(&members) {
-        parts.insert(service.name.clone(), member.part.clone());
-    }
-    let whole = ProcessImage {
-        tree: join_trees(&parts, key, sink).map_err(HostError::caused_by)?,
-        bytes: captured.bytes + sizes.iter().map(|size| size.bytes).sum::<u64>(),
-        count: (sizes.iter()).fold(0, |all, size| size.count.saturating_add(all)),
-        compat,
-    };
-    Ok(GroupImages { whole, members })
+    tasks::spawn_blocking(join).await?
 }
 
 /// Lists the images of the members, and writes the shared directory to `shared`. Blocks.
@@ -119,52 +137,21 @@ fn split_dumps(
     Ok(members)
 }
 
-impl ContainerHost {
-    /// Returns the process images of a group, and how many bytes came from the store.
-    pub(crate) async fn stage_group(
-        &self,
-        (spec, plan): (&SandboxSpec, &GroupSpec),
-        whole: &ProcessImage,
-        report: &Reporter,
-    ) -> Result<(StagedGroup, u64)> {
-        let shared = StagingDir::create(&self.staging_dir, "dump.")?;
-        let (tree, own_plan, mut source) = (whole.tree, plan.clone(), self.store.fetcher());
-        let counter = source.fetched();
-        let split = move || {
-            split_dumps(tree, &own_plan, shared.path(), &mut source).map(|all| (all, shared))
-        };
-        let (images, shared) = tasks::spawn_blocking(split).await??;
-        let mut stagings = Vec::new();
-        for (member, service) in images.iter().zip(plan.services()) {
-            let order = ImageOrder {
-                processes: ProcessImage {
-                    tree: member.part.tree,
-                    bytes: member.size.bytes,
-                    count: member.size.count,
-                    compat: whole.compat.clone(),
-                },
-                memory_bytes: service.memory_bytes,
-                init: spec.init.as_deref(),
-                earlier: None,
-                group: Some(whole),
-            };
-            stagings.push(self.stage_images(order, report));
-        }
-        let (mut members, mut fetched) = (Vec::new(), counter.load(Ordering::Relaxed));
-        for staged in join_all(stagings).await {
-            let (own, bytes) = staged?;
-            members.push(own);
-            fetched += bytes;
-        }
-        let staged = StagedGroup {
-            images: GroupImages {
-                whole: whole.clone(),
-                members: images,
-            },
-            members,
-            shared,
-            dumped_on: whole.compat.clone(),
-        };
-        Ok((staged, fetched))
-    }
+/// Splits the process image of a group. Also returns how many bytes came from the store.
+pub(crate) async fn stage_group(
+    host: &ContainerHost,
+    plan: GroupSpec,
+    whole: ProcessImage,
+) -> Result<(StagedGroup, u64)> {
+    let shared = StagingDir::create(&host.staging_dir, "dump.")?;
+    let mut source = host.store.fetcher();
+    let split = move || {
+        let members = split_dumps(whole.tree, &plan, shared.path(), &mut source)?;
+        let images = GroupImages { whole, members };
+        Ok((
+            StagedGroup { images, shared },
+            source.fetched().load(Ordering::Relaxed),
+        ))
+    };
+    tasks::spawn_blocking(split).await?
 }

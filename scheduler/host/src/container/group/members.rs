@@ -1,52 +1,83 @@
-//! Derives the container of each service from its group, for `start.rs`.
+//! Derives the container of each member from its sandbox, for `start.rs`.
 
 use std::path::Path;
 
-use tidepool_runtime::{HostMount, MemberSetup, Network, SandboxName, SandboxSpec};
+use tidepool_proto::TreeId;
+use tidepool_runtime::{HostMount, Key, MemberSetup, Network, SandboxName, SandboxSpec};
 use tidepool_scheduler_core::groups::networks::{build_hosts_file, find_owner, leads_outside};
 use tidepool_scheduler_core::groups::volumes::{list_bound, locate_source};
 use tidepool_scheduler_core::groups::{GroupSpec, find_default};
 
 use crate::backend::Launch;
+use crate::container::layout::Layout;
 use crate::egress::trust::list_variables;
 use crate::error::{Context, HostError, Result};
 
-/// The container of one service, before it starts.
-pub(super) struct PlannedMember {
-    pub(super) name: SandboxName,
-    pub(super) spec: SandboxSpec,
+/// The container of one member, before it starts.
+pub(crate) struct PlannedMember {
+    pub(crate) name: SandboxName,
+    pub(crate) service: Option<String>,
+    pub(crate) image: TreeId,
+    pub(crate) spec: SandboxSpec,
+    pub(crate) init_key: Key,
 }
 
-pub(super) struct MemberPlanner<'a> {
-    pub(super) launch: &'a Launch<'a>,
-    pub(super) plan: &'a GroupSpec,
-    /// A missing source of a mount is an error. Later, a service may have removed it.
-    pub(super) is_new: bool,
+/// With `is_new`, a missing source of a mount is an error. Later, a service may have removed it.
+pub(crate) fn plan_members(launch: &Launch<'_>, is_new: bool) -> Result<Vec<PlannedMember>> {
+    let Some(plan) = launch.spec.group.as_deref() else {
+        return Ok(vec![PlannedMember {
+            name: launch.name.clone(),
+            service: None,
+            image: launch.image,
+            spec: launch.spec.clone(),
+            init_key: launch.init_key,
+        }]);
+    };
+    // The sources of mounts may have no link in their paths.
+    let files = launch.dir.upper().canonicalize();
+    let files = files.context("finding the files of a group")?;
+    let layout = Layout::of(launch.spec);
+    let planner = ServicePlanner {
+        launch,
+        plan,
+        is_new,
+    };
+    let plan_service = |position: usize| {
+        Ok(PlannedMember {
+            name: layout.name_member(&launch.name, position)?,
+            service: layout.name_service(position).map(String::from),
+            image: plan.images[position],
+            spec: planner.build_spec(position, &files)?,
+            init_key: blake3::keyed_hash(&launch.init_key, &position.to_le_bytes()).into(),
+        })
+    };
+    (0..layout.count_members()).map(plan_service).collect()
 }
 
-impl MemberPlanner<'_> {
-    pub(super) fn plan_members(&self) -> Result<Vec<PlannedMember>> {
-        // The sources of mounts may have no link in their paths.
-        let files = self.launch.dir.upper().canonicalize();
-        let files = files.context("finding the files of a group")?;
-        let plan = |position: usize| {
-            Ok(PlannedMember {
-                name: self.launch.name.name_member(&position.to_string())?,
-                spec: self.build_spec(position, &files)?,
-            })
-        };
-        (0..self.plan.services().len()).map(plan).collect()
+/// Returns the specification of a sandbox with the limits of one of its members.
+pub(crate) fn apply_own_limits(whole: &SandboxSpec, position: usize) -> SandboxSpec {
+    let mut spec = whole.clone();
+    if let Some(plan) = spec.group.take() {
+        let service = &plan.services()[position];
+        spec.memory_bytes = service.memory_bytes;
+        spec.pids = service.pids;
+        spec.cpu_millis = service.cpu_millis;
     }
+    spec
+}
 
+struct ServicePlanner<'a> {
+    launch: &'a Launch<'a>,
+    plan: &'a GroupSpec,
+    is_new: bool,
+}
+
+impl ServicePlanner<'_> {
     fn build_spec(&self, position: usize, files: &Path) -> Result<SandboxSpec> {
         let (whole, group) = (self.launch.spec, &self.plan.group);
         let service = &group.services[position];
         let mut spec = SandboxSpec {
             hostname: service.hostname.as_ref().unwrap_or(&service.name).clone(),
-            memory_bytes: service.memory_bytes,
-            pids: service.pids,
-            cpu_millis: service.cpu_millis,
-            group: None,
             member: Some(Box::new(MemberSetup {
                 claim: self.launch.name.clone(),
                 position,
@@ -55,7 +86,7 @@ impl MemberPlanner<'_> {
                 shm_bytes: service.shm_bytes,
                 tmpfs: service.tmpfs.clone(),
             })),
-            ..whole.clone()
+            ..apply_own_limits(whole, position)
         };
         if !leads_outside(group, position) {
             spec.network = Network::None;
@@ -66,6 +97,7 @@ impl MemberPlanner<'_> {
             spec.cwd = service.cwd.clone().unwrap_or_default();
             spec.user = service.user.clone().unwrap_or_default();
             spec.mounts.clear();
+            spec.bound_dirs.clear();
         }
         spec.mounts.extend(self.list_mounts(position, files)?);
         Ok(spec)
@@ -94,23 +126,5 @@ impl MemberPlanner<'_> {
             tracing::warn!(sandbox = %self.launch.sandbox, "{text}");
         }
         Ok(mounts)
-    }
-}
-
-impl PlannedMember {
-    /// Describes its start. Each init has a key of its own.
-    pub(super) fn describe_launch<'a>(
-        &'a self,
-        of_group: &Launch<'a>,
-        (plan, position): (&GroupSpec, usize),
-    ) -> Launch<'a> {
-        let init_key = blake3::keyed_hash(&of_group.init_key, &position.to_le_bytes());
-        Launch {
-            name: self.name.clone(),
-            image: plan.images[position],
-            spec: &self.spec,
-            init_key: init_key.into(),
-            ..*of_group
-        }
     }
 }

@@ -169,12 +169,12 @@ impl Dumps {
         self.make_dir_within(WAIT_TIME, bytes, bytes).await
     }
 
-    /// As [`Self::make_dir`], for a member of a group whose images have `all_bytes` together. They
-    /// all use one part of the budget, in which they fit, so that none waits for another.
+    /// As [`Self::make_dir`], for a member. Several members, whose images have `all_bytes`
+    /// together, use one part of the budget in which they fit, so that none waits for another.
     pub(crate) async fn make_dir_among(
         &self,
         bytes: u64,
-        all_bytes: u64,
+        all_bytes: Option<u64>,
         is_frozen: bool,
     ) -> Result<DumpDir> {
         let wait_time = if is_frozen {
@@ -182,7 +182,7 @@ impl Dumps {
         } else {
             WAIT_TIME
         };
-        let all_bytes = bytes.max(all_bytes + GROUP_ROUNDING);
+        let all_bytes = all_bytes.map_or(bytes, |all| bytes.max(all + GROUP_ROUNDING));
         self.make_dir_within(wait_time, bytes, all_bytes).await
     }
 

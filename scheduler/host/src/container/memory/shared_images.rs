@@ -14,7 +14,6 @@ use crate::container::memory::packs::PackClaim;
 /// Fetched process images: in memory, or on disk if they are too large. Restores only read them.
 pub(crate) struct StagedImages {
     pub(crate) dir: DumpDir,
-    pub(crate) tree: TreeId,
     /// The memory that they lack.
     pub(crate) lazy: Option<StagedMemory>,
 }

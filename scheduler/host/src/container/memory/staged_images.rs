@@ -124,13 +124,8 @@ impl ContainerHost {
     async fn make_dir(&self, order: &ImageOrder<'_>, left_out: u64) -> Result<DumpDir> {
         let (own, dumps) = (&order.processes, &self.memory.dumps);
         let bytes = own.bytes.saturating_sub(left_out) + count_extra_bytes(own);
-        match order.group {
-            Some(all) => {
-                let all_bytes = all.bytes + count_extra_bytes(all);
-                dumps.make_dir_among(bytes, all_bytes, false).await
-            }
-            None => dumps.make_dir(bytes).await,
-        }
+        let all_bytes = order.group.map(|all| all.bytes + count_extra_bytes(all));
+        dumps.make_dir_among(bytes, all_bytes, false).await
     }
 
     async fn fetch_images(&self, order: &ImageOrder<'_>) -> Result<(StagedImages, u64)> {
@@ -142,8 +137,7 @@ impl ContainerHost {
         }
         let dir = self.make_dir(order, 0).await?;
         let fetched = self.fetch_dump(processes.tree, dir.path()).await?;
-        let (tree, lazy) = (processes.tree, None);
-        Ok((StagedImages { dir, tree, lazy }, fetched))
+        Ok((StagedImages { dir, lazy: None }, fetched))
     }
 
     fn may_be_lazy(&self, order: &ImageOrder<'_>) -> bool {
@@ -190,7 +184,7 @@ impl ContainerHost {
             packs: Arc::new(claim),
         });
         let fetched = fetched.load(Ordering::Relaxed);
-        Ok(Some((StagedImages { dir, tree, lazy }, fetched)))
+        Ok(Some((StagedImages { dir, lazy }, fetched)))
     }
 
     /// Makes sure that this host has the init program that the images were dumped with.

@@ -196,7 +196,6 @@ impl Entry {
             wants_boot_id: kind.wants_boot_id,
             is_new_fork: false,
             pristine: None,
-            archives: &[],
         };
         let mut restore = host
             .backends

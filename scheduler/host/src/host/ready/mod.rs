@@ -26,15 +26,14 @@ use tidepool_runtime::Shortcut;
 
 use self::entry::{Claim, Entry, Term};
 use self::order::{Kind, Order, Purpose, Source};
-use self::policy::{
-    MAX_OF_SERIES, Memory, Recent, SERIES_TIME, SERIES_TIME_WITH_PROCESSES, check_counts,
-};
+use self::policy::{Memory, SERIES_TIME_WITH_PROCESSES, check_counts};
 use crate::backend::Staged;
 use crate::context::HostContext;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::membership::Membership;
 use crate::sandbox::Sandbox;
 use crate::sandbox::record::name_instance;
+use crate::series::{MAX_AHEAD, RecentRequests, SERIES_TIME};
 
 /// In a series, the sandbox that has just started gets the CPUs for so long.
 const HEAD_START: Duration = Duration::from_millis(100);
@@ -44,7 +43,7 @@ pub(crate) struct ReadyInstances {
     membership: Option<Arc<Membership>>,
     /// The entries whose tasks run, oldest first.
     entries: Mutex<Vec<Arc<Entry>>>,
-    recent: Mutex<Recent<Kind>>,
+    recent: Mutex<RecentRequests<Kind>>,
     /// Held during a restore, so that the host does one at a time.
     restoring: tokio::sync::Mutex<()>,
     is_closed: AtomicBool,
@@ -83,7 +82,7 @@ impl ReadyInstances {
             context,
             membership,
             entries: Mutex::default(),
-            recent: Recent::new().into(),
+            recent: Mutex::default(),
             restoring: Default::default(),
             is_closed: AtomicBool::new(false),
         }
@@ -148,8 +147,8 @@ impl ReadyInstances {
             true => SERIES_TIME_WITH_PROCESSES,
             false => SERIES_TIME,
         };
-        if self.recent.lock().add(order.kind.clone(), now, gap)
-            && stock.len() < MAX_OF_SERIES
+        if self.recent.lock().add(order.kind.clone(), now, gap) > 1
+            && stock.len() < MAX_AHEAD
             && !stock.contains(&true)
         {
             let (until, is_requested) = (now + SERIES_TIME, false);
@@ -167,7 +166,7 @@ impl ReadyInstances {
 
     /// Orders a new instance for a requested instance that a refused fork has claimed. The store
     /// may know the claimed instance's id, so that instance cannot serve another fork.
-    pub(crate) fn replace(self: &Arc<Self>, claim: &Claim, parent: &Sandbox) {
+    pub(crate) fn order_again(self: &Arc<Self>, claim: &Claim, parent: &Sandbox) {
         let (order, term) = (&claim.entry.order, claim.entry.term());
         if term.is_requested {
             let _ = self.add(&mut self.entries.lock(), order, parent, term);

@@ -4,6 +4,7 @@ use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{CheckpointId, SandboxId};
 use tidepool_runtime::SandboxSpec;
 
+use crate::backend::abilities::Ability;
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
 use crate::host::e2b::wants_boot_id;
@@ -53,9 +54,7 @@ impl Order {
         record: &SandboxRecord,
         manifest: &Manifest,
     ) -> Result<Self> {
-        if !host.backends.choose(&record.spec)?.can_restore_ahead() {
-            return Err(HostError::invalid("a microVM cannot have ready instances"));
-        }
+        Ability::ReadyInstances.require(&record.name, &record.spec)?;
         if !record.spec.mounts.is_empty() {
             return Err(HostError::invalid(
                 "a sandbox with directories of its host cannot have ready instances, since such a \

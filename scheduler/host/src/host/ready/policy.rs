@@ -1,17 +1,11 @@
-//! Decides when requests form a series, and how many ready instances a host can afford.
+//! Decides how long ready instances wait, and how many a host can afford.
 
-use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-/// Two equal requests within this time are a series, whose instances wait for as long.
-pub(super) const SERIES_TIME: Duration = Duration::from_secs(20);
-/// The same time for a checkpoint with processes. Slower requests would find no instance left.
+/// The time of a series for a checkpoint with processes. Slower requests would find no instance.
 pub(super) const SERIES_TIME_WITH_PROCESSES: Duration = Duration::from_secs(5);
 /// The clocks of a waiting instance go on, so processes that nobody has asked for wait no longer.
 pub(super) const MAX_UNASKED_WAIT: Duration = Duration::from_secs(1);
-/// The most instances of one series of forks.
-pub(super) const MAX_OF_SERIES: usize = 4;
-const MAX_REMEMBERED: usize = 256;
 const MAX_OF_HOST: usize = 64;
 const MAX_OF_TEAM: usize = 40;
 /// Ready instances may take this percentage of the host's memory together.
@@ -20,26 +14,6 @@ const OWN_PERCENT: u64 = 25;
 const FILL_PERCENT: u64 = 75;
 /// Above this percentage, all instances go. Admissions and evictions act only at higher ones.
 const YIELD_PERCENT: u64 = 80;
-
-/// The kinds of recent requests, oldest first.
-pub(super) struct Recent<K>(VecDeque<(K, Instant)>);
-
-impl<K: PartialEq> Recent<K> {
-    pub(super) fn new() -> Self {
-        Self(VecDeque::new())
-    }
-
-    /// Notes a request, and returns whether an equal request came at most `gap` before.
-    pub(super) fn add(&mut self, kind: K, now: Instant, gap: Duration) -> bool {
-        let position = self.0.iter().position(|(known, _)| *known == kind);
-        let earlier = position.and_then(|position| self.0.remove(position));
-        if self.0.len() == MAX_REMEMBERED {
-            self.0.pop_front();
-        }
-        self.0.push_back((kind, now));
-        earlier.is_some_and(|(_, at)| now - at <= gap)
-    }
-}
 
 /// Refuses a further instance beside so many of the host, and of the sandbox's team.
 pub(super) fn check_counts(of_host: usize, of_team: usize) -> Result<(), String> {
@@ -77,17 +51,6 @@ impl Memory {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn second_equal_request_in_time_begins_a_series() {
-        let (mut recent, now) = (Recent::new(), Instant::now());
-        assert!(!recent.add(0, now, SERIES_TIME) && !recent.add(1, now, SERIES_TIME));
-        assert!(recent.add(0, now + SERIES_TIME, SERIES_TIME));
-        assert!(recent.add(0, now + 2 * SERIES_TIME, SERIES_TIME));
-        assert!(!recent.add(1, now + 2 * SERIES_TIME, SERIES_TIME));
-        assert!((2..1000).all(|kind| !recent.add(kind, now, SERIES_TIME)));
-        assert_eq!(recent.0.len(), MAX_REMEMBERED);
-    }
 
     #[test]
     fn one_team_cannot_take_all_places() {

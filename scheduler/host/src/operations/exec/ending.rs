@@ -62,7 +62,7 @@ impl EndedCommand {
     ) {
         let (ended_at, sandbox) = (Instant::now(), self.sandbox.clone());
         let mut guard = sandbox.begin_turn().await;
-        if let Some(next) = sandbox.find_successor(&self.copy, &guard) {
+        if let Some(next) = sandbox.joined_epochs.find_successor(&self.copy, &guard) {
             self.copy = next;
         }
         let turn = self.commit_result(&mut guard, output).await;
@@ -82,7 +82,9 @@ impl EndedCommand {
             _ = self.host.wait_for_lost_lease() => return,
         }
         let TurnGuard { state, boundary } = &mut guard;
-        let saved = (self.sandbox).take_deferred_checkpoint(&self.host, state, Some(boundary));
+        let saved = (self.sandbox)
+            .turns(&self.host)
+            .take_deferred_checkpoint(state, Some(boundary));
         // The sandbox's `capture_error` shows a failure, and the next command tries again.
         let _ = saved.await;
     }
@@ -114,8 +116,18 @@ impl EndedCommand {
             ..FinishedCommand::of_command(key.clone(), self.description.clone())
         };
         let ended = match rerun {
-            Some(rerun) => sandbox.journal_result(host, state, command, rerun).await,
-            None => sandbox.end_turn(host, state, command, Some(boundary)).await,
+            Some(rerun) => {
+                sandbox
+                    .turns(host)
+                    .journal_result(state, command, rerun)
+                    .await
+            }
+            None => {
+                sandbox
+                    .turns(host)
+                    .end_turn(state, command, Some(boundary))
+                    .await
+            }
         };
         if let (Ok(turn), Some(ledger)) = (&ended, ledger) {
             ledger.notes.mark_told(&turn.egress);

@@ -223,7 +223,8 @@ impl Exec {
             // After a failure this command runs all the same, as it may remove the cause. Its own
             // turn then saves the effects of both.
             let _ = sandbox
-                .take_deferred_checkpoint(&self.host, &mut state, None)
+                .turns(&self.host)
+                .take_deferred_checkpoint(&mut state, None)
                 .await;
         }
     }
@@ -478,9 +479,9 @@ impl Exec {
 
     /// Follows the job into the instance that a resize has started on a larger disk.
     async fn switch_to_successor(&self, copy: &mut SandboxCopy) {
-        if self.sandbox.may_have_successor(copy) {
+        if self.sandbox.joined_epochs.may_have_successor(copy) {
             let mut state = self.sandbox.lock_turn_state().await;
-            if let Some(next) = self.sandbox.find_successor(copy, &state)
+            if let Some(next) = self.sandbox.joined_epochs.find_successor(copy, &state)
                 && let Some(running) = &mut state.running
             {
                 *copy = next;

@@ -65,7 +65,10 @@ pub(crate) async fn rerun_command(
         ));
     }
     state.unsaved = Some(number);
-    sandbox.take_deferred_checkpoint(host, state, None).await
+    sandbox
+        .turns(host)
+        .take_deferred_checkpoint(state, None)
+        .await
 }
 
 enum Outcome {

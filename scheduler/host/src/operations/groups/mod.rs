@@ -2,9 +2,11 @@
 //! programs in them.
 //!
 //! [`plan`] completes the request for a new group, [`start_order`] brings its services up, and
-//! [`requests`] lists, stops and starts them later. [`program`] speaks to the init of one service.
+//! [`requests`] lists, stops and starts them later. [`program`] speaks to the init of one service,
+//! and [`volumes`] finds the first files of the group's own volumes.
 
 pub(crate) mod plan;
 mod program;
 pub(crate) mod requests;
 pub(super) mod start_order;
+pub(super) mod volumes;

@@ -9,20 +9,21 @@ use tidepool_proto::api::teams::TeamSettings;
 use tidepool_proto::api::{CreateSandbox, ImageInfo};
 use tidepool_proto::needs;
 use tidepool_runtime::SandboxSpec;
+use tidepool_scheduler_core::groups::limits::MIN_CPU_MILLIS;
 use tidepool_scheduler_core::groups::{GroupSpec, check_group, find_default};
 
-use crate::backend::VolumeArchive;
+use crate::backend::abilities::check_parts;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::images::joined::join_images;
+use crate::operations::groups::volumes::{OwnVolumes, VolumeArchive};
 use crate::operations::image_settings::check_user;
 use crate::progress::Reporter;
 use crate::sandbox::record::SandboxRecord;
 
 /// Each checkpoint holds the specification, together with notes.
 const MAX_SPEC_BYTES: usize = 60 << 10;
-/// The lowest limits of a container, and the highest of a sandbox.
-const MIN_CPU_MILLIS: u32 = 100;
+/// The highest limit of a sandbox.
 const MAX_PIDS: u32 = 1 << 22;
 
 pub(crate) struct PlannedGroup {
@@ -40,11 +41,6 @@ pub(crate) fn check_request(request: &CreateSandbox) -> Result<()> {
     if !request.image.is_empty() || request.run_entrypoint {
         let text = "a group takes neither an image nor run_entrypoint: each service has an image, \
                     and runs its program";
-        return Err(HostError::invalid(text));
-    }
-    if !request.volumes.is_empty() || !request.image_mounts.is_empty() {
-        let text =
-            "a group can have neither --volume nor --mount-image; give it volumes of its own";
         return Err(HostError::invalid(text));
     }
     check_group(group).map_err(HostError::invalid)
@@ -140,12 +136,13 @@ fn complete_service(service: &mut Service, image: &ImageInfo) -> Result<()> {
 
 impl PlannedGroup {
     /// Makes the record of a single container that of the group. Its limits become the defaults of
-    /// the services. Returns the first contents of the volumes.
+    /// the services. Returns the volumes of the group.
     pub(crate) fn complete_record(
         mut self,
+        host: &Host,
         record: &mut SandboxRecord,
         team: Option<&TeamSettings>,
-    ) -> Result<Vec<VolumeArchive>> {
+    ) -> Result<OwnVolumes> {
         let defaults = self.choose_defaults(&record.spec, team);
         for service in &mut self.plan.group.services {
             service.memory_bytes = service.memory_bytes.or(defaults.memory_bytes);
@@ -160,7 +157,8 @@ impl PlannedGroup {
         spec.memory_bytes = services.clone().try_fold(0, add_memory);
         spec.pids = services.clone().try_fold(0, add_pids);
         spec.cpu_millis = services.clone().try_fold(0, add_cpus);
-        spec.group = Some(Box::new(self.plan));
+        spec.group = Some(Box::new(self.plan.clone()));
+        check_parts(&record.name, spec, &[])?;
         spec.validate()?;
         let bytes = serde_json::to_vec(spec)
             .map_err(HostError::caused_by)?
@@ -171,10 +169,15 @@ impl PlannedGroup {
                  move long variables and commands into files"
             )));
         }
-        if !record.needs.iter().any(|need| need == needs::GROUPS) {
-            record.needs.push(needs::GROUPS.into());
-        }
-        Ok(self.archives)
+        record.add_need(needs::GROUPS);
+        // The group's disk has to hold the files, and until then that of the host.
+        let limit = record.spec.disk_bytes.unwrap_or(u64::MAX);
+        Ok(OwnVolumes {
+            plan: self.plan,
+            archives: self.archives,
+            staging_dir: host.state.sandboxes(),
+            max_bytes: limit.min(host.disks.space.read_free_bytes()? / 2),
+        })
     }
 
     /// Limits that nobody has asked for must fit a team's quota together.

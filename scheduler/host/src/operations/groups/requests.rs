@@ -18,7 +18,7 @@ pub(crate) async fn list_services(host: &Host, which: &str) -> Result<Vec<Servic
         return Ok(Vec::new());
     };
     let (copy, mut all) = (sandbox.find_copy().await?, Vec::new());
-    for (service, member) in plan.services().iter().zip(copy.instance.list_services()) {
+    for (service, member) in plan.services().iter().zip(copy.instance.list_members()) {
         let init = &member.init;
         let program = Program { service, init };
         all.push(sandbox.ask_init(&copy, program.describe()).await?);
@@ -96,7 +96,10 @@ impl<'a> ChosenService<'a> {
         sandbox.active_here(state)?;
         (sandbox.running_as(&self.copy, state)?.jobs).mark_service_changed(name);
         let turn = FinishedCommand::of_work(generate_key(verb), format!("({verb} {name})"));
-        (sandbox.end_turn(self.host, state, turn, Some(boundary))).await?;
+        (sandbox
+            .turns(self.host)
+            .end_turn(state, turn, Some(boundary)))
+        .await?;
         let status = self.as_program().describe().await;
         status.map_err(|e| sandbox.explain_failure(state, e.into()))
     }

@@ -17,7 +17,7 @@ use crate::context::HostContext;
 use crate::error::{HostError, Result};
 use crate::operations::image_settings::make_workdir;
 use crate::progress::Reporter;
-use crate::sandbox::hooks::Hook;
+use crate::sandbox::hooks::{Hook, run_hook};
 use crate::sandbox::{RunningSandbox, Sandbox};
 use crate::turn::command::exit_status;
 
@@ -51,7 +51,7 @@ pub(crate) async fn start_new_group(
     running: &RunningSandbox,
     report: &Reporter,
 ) -> Result<()> {
-    let (spec, members) = (&running.local.spec, running.instance.list_services());
+    let (spec, members) = (&running.local.spec, running.instance.list_members());
     let Some(group) = spec.group.as_ref().map(|plan| &plan.group) else {
         return Ok(());
     };
@@ -62,7 +62,7 @@ pub(crate) async fn start_new_group(
             dirs.extend(lies_in_root(group, &mount.volume).then_some(&mount.target));
         }
         for dir in dirs {
-            if !dir.is_empty() && !member.instance.has_file(dir).await {
+            if !dir.is_empty() && !member.inside.has_file(dir).await {
                 make_workdir(&member.init, dir).await?;
             }
         }
@@ -78,7 +78,7 @@ pub(crate) async fn finish_restore(
     running: &RunningSandbox,
 ) {
     if let Some(plan) = &running.local.spec.group {
-        let (members, report) = (running.instance.list_services(), Reporter::silent());
+        let (members, report) = (running.instance.list_members(), Reporter::silent());
         let start = GroupStart {
             is_lenient: true,
             ..GroupStart::new(&plan.group, members, &report)
@@ -89,10 +89,10 @@ pub(crate) async fn finish_restore(
         };
         if let Err(e) = started {
             tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot start all services");
-            sandbox.set_programs_at_risk(Some(e.message));
+            sandbox.notices.lock().programs_at_risk = Some(e.message);
         }
     }
-    sandbox.run_hook(running, Hook::OnRestore).await;
+    run_hook(sandbox, running, Hook::OnRestore).await;
 }
 
 impl<'a> GroupStart<'a> {

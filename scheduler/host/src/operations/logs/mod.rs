@@ -144,7 +144,9 @@ impl Reader<'_> {
         let Some(running) = sandbox.find_thawed(&state) else {
             return Some(now);
         };
-        let read = sandbox.read_init_log(self.host, running, before.time_us);
+        let read = sandbox
+            .log(self.host)
+            .read_init_log(running, before.time_us);
         match read.await {
             Ok(pieces) => {
                 (now.notes).extend((is_first && pieces.is_none()).then(|| OLD_INIT.to_owned()));
@@ -159,13 +161,16 @@ impl Reader<'_> {
 
     async fn look_at_store(&self) -> Result<Sighting> {
         let (host, sandbox) = (self.host, self.sandbox);
-        let (mut stored, record) = sandbox.load_record(&host.store).await?;
+        let (mut stored, record) = sandbox.in_store(&host.store).load_record().await?;
         let mut is_stopped = record.asleep_since_ms.is_none()
             && !host.claims.is_wanted(sandbox.id).await?
             && host.comebacks.load(sandbox.id)?.is_none();
         if is_stopped {
             // It may have fallen asleep, or started here, between these readings.
-            let first = std::mem::replace(&mut stored, sandbox.load_record(&host.store).await?.0);
+            let first = std::mem::replace(
+                &mut stored,
+                sandbox.in_store(&host.store).load_record().await?.0,
+            );
             is_stopped = (first.meta_version, first.epoch) == (stored.meta_version, stored.epoch)
                 && sandbox.state() == SandboxState::Dead;
         }

@@ -100,7 +100,7 @@ impl Restore<'_> {
         host.ready.free_other_name(sandbox.id).wait().await;
         // If another host has taken the sandbox over meanwhile, the claim fails.
         self.claim_sandbox().await?;
-        sandbox.save_log(host, state).await;
+        sandbox.log(host).save(state).await;
         let (rolls_back, epoch) = (!target.is_newest, state.epoch);
         let had_second_name = sandbox.has_second_name();
         let old = Predecessor::set_aside(host, sandbox, state, old_index).await?;

@@ -51,12 +51,12 @@ impl Restore<'_> {
         };
         if !target.has_rerun {
             self.run_restore_hook(state).await;
-            sandbox.set_lacks_processes(None);
+            sandbox.notices.lock().lacks_processes = None;
         }
-        sandbox.set_diverged(state.untold_divergence.clone());
+        sandbox.notices.lock().diverged = state.untold_divergence.clone();
         host.publish_running(sandbox, state).await;
-        sandbox.set_capture_error(None);
-        sandbox.set_processes_lost(target.plan.notes.lacks_processes.clone());
+        sandbox.notices.lock().capture_error = None;
+        sandbox.notices.lock().processes_lost = target.plan.notes.lacks_processes.clone();
         if target.plan.notes.lacks_processes.is_some() {
             METRICS.restores_without_processes.inc();
             // The next restore must not try the processes again. `capture_error` shows a failure.
@@ -100,7 +100,7 @@ impl Restore<'_> {
     ) -> Result<u64> {
         let (host, sandbox) = (self.host, self.sandbox);
         sandbox.check_versions(&stored, target.since);
-        let record = sandbox.open_record(&host.store, &stored)?;
+        let record = sandbox.in_store(&host.store).open_record(&stored)?;
         let head = (newest.as_ref()).map(|(turn, manifest)| (turn.checkpoint, manifest, turn.turn));
         let newest_turn = newest.as_ref().map(|(turn, _)| turn);
         let newer = head.filter(|(id, ..)| *id != target.checkpoint);
@@ -148,9 +148,15 @@ impl Restore<'_> {
             self.journal_lost_jobs(state, target).await?;
         }
         if !self.is_unattended() && record.pause.is_some() {
-            sandbox.write_pause(&host.store, state.epoch, None).await?;
+            sandbox
+                .in_store(&host.store)
+                .write_pause(state.epoch, None)
+                .await?;
         } else if record.asleep_since_ms.is_some() {
-            sandbox.write_sleep(&host.store, state.epoch, None).await?;
+            sandbox
+                .in_store(&host.store)
+                .write_sleep(state.epoch, None)
+                .await?;
         }
         Ok(fetched)
     }
@@ -223,7 +229,7 @@ impl Restore<'_> {
         };
         let same = newest.filter(|newest| newest.checkpoint == checkpoint);
         record.conversation.unseen_from = same.and_then(|r| r.conversation.unseen_from);
-        sandbox.commit_record(host, state, &record).await
+        sandbox.turns(host).commit_record(state, &record).await
     }
 
     /// Ends the commands that were lost with their processes as killed. The files hold a part of
@@ -253,7 +259,8 @@ impl Restore<'_> {
                 rerun: None,
             });
             self.sandbox
-                .commit_record(self.host, state, &record)
+                .turns(self.host)
+                .commit_record(state, &record)
                 .await?;
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The changes that a sandbox's tree index has beyond its last checkpoint. `remember.rs` has them.
+//! The changes that a sandbox's tree index has beyond its last checkpoint. `mod.rs` keeps them.
 //!
 //! A turn with only ignorable changes uploads chunks that no checkpoint names, so a collection may
 //! take them. A later capture may build on its index only after pinning them.

@@ -1,5 +1,5 @@
-//! Joins the inspector's watch of a sandbox's disk to the capture of its large files. `start.rs`
-//! begins the watch, and `files.rs` reads by it.
+//! Joins the inspector's watch of a sandbox's disk to the capture of its large files. `mod.rs`
+//! begins the watch, and `reader.rs` reads by it.
 
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;

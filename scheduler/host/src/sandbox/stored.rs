@@ -1,5 +1,5 @@
-//! The pause or the sleep of a sandbox in the store, where its next host finds it. Pauses, resumes
-//! and restores call this: see `docs/design/67-pauses.md`.
+//! Reads and changes the record of a sandbox in the store, where its next host finds its pause, its
+//! sleep and its limits. See `docs/design/67-pauses.md`.
 
 use std::time::{Duration, Instant};
 
@@ -37,15 +37,16 @@ impl SandboxRecord {
     }
 }
 
-impl Sandbox {
+#[derive(Clone, Copy)]
+pub(crate) struct RecordInStore<'a> {
+    pub(super) store: &'a Store,
+    pub(super) sandbox: &'a Sandbox,
+}
+
+impl RecordInStore<'_> {
     /// Notes since when the sandbox is paused, or that it is not. That also ends a sleep.
-    pub(crate) async fn write_pause(
-        &self,
-        store: &Store,
-        epoch: Epoch,
-        since_ms: Option<u64>,
-    ) -> Result<()> {
-        self.update_record(store, epoch, |record, turn| {
+    pub(crate) async fn write_pause(self, epoch: Epoch, since_ms: Option<u64>) -> Result<()> {
+        self.update_record(epoch, |record, turn| {
             record.pause = since_ms.map(|since_ms| Pause { since_ms, turn });
             record.asleep_since_ms = None;
         })
@@ -53,26 +54,20 @@ impl Sandbox {
     }
 
     /// Notes since when the sandbox sleeps, or that it does not.
-    pub(crate) async fn write_sleep(
-        &self,
-        store: &Store,
-        epoch: Epoch,
-        since_ms: Option<u64>,
-    ) -> Result<()> {
-        self.update_record(store, epoch, |record, _| record.asleep_since_ms = since_ms)
+    pub(crate) async fn write_sleep(self, epoch: Epoch, since_ms: Option<u64>) -> Result<()> {
+        self.update_record(epoch, |record, _| record.asleep_since_ms = since_ms)
             .await
     }
 
     /// `change` also gets the newest turn. Fails if `epoch` is outdated.
     pub(crate) async fn update_record(
-        &self,
-        store: &Store,
+        self,
         epoch: Epoch,
         change: impl Fn(&mut SandboxRecord, TurnNo),
     ) -> Result<()> {
         let write = async {
             loop {
-                let (mut stored, mut record) = self.load_record(store).await?;
+                let (mut stored, mut record) = self.load_record().await?;
                 let old = record.clone();
                 change(&mut record, stored.last_turn);
                 if record == old {
@@ -82,13 +77,13 @@ impl Sandbox {
                     renew_after_sleep(&mut record);
                 }
                 stored.epoch = epoch;
-                let meta = record.seal(store);
-                match store.client.swap_sandbox_meta(&stored, meta).await {
+                let meta = record.seal(self.store);
+                match self.store.client.swap_sandbox_meta(&stored, meta).await {
                     // A client has replaced the annotation, or renewed the sandbox meanwhile.
                     Err(e) if e.kind() == ErrorKind::Conflict => {}
                     Err(e) => return Err(e.into()),
                     Ok(()) => {
-                        self.learn_record(stored.meta_version + 1, &record);
+                        self.sandbox.learn_record(stored.meta_version + 1, &record);
                         return Ok(());
                     }
                 }
@@ -99,31 +94,25 @@ impl Sandbox {
     }
 
     /// Reads the present record from the store.
-    pub(crate) async fn load_record(
-        &self,
-        store: &Store,
-    ) -> Result<(StoredSandbox, SandboxRecord)> {
+    pub(crate) async fn load_record(self) -> Result<(StoredSandbox, SandboxRecord)> {
         let asked_at = Instant::now();
-        let stored = store.client.sandbox(self.id).await?;
+        let stored = self.store.client.sandbox(self.sandbox.id).await?;
         let stored = stored.ok_or_else(|| self.describe_removal())?;
-        self.check_versions(&stored, asked_at);
-        let record = self.open_record(store, &stored)?;
+        self.sandbox.check_versions(&stored, asked_at);
+        let record = self.open_record(&stored)?;
         Ok((stored, record))
     }
 
     /// Opens a record that was just read, and notes its settings.
-    pub(crate) fn open_record(
-        &self,
-        store: &Store,
-        stored: &StoredSandbox,
-    ) -> Result<SandboxRecord> {
-        let record = SandboxRecord::open(store, stored)?.ok_or_else(|| self.describe_removal())?;
-        self.learn_record(stored.meta_version, &record);
-        self.learn_labels(stored);
+    pub(crate) fn open_record(self, stored: &StoredSandbox) -> Result<SandboxRecord> {
+        let record =
+            SandboxRecord::open(self.store, stored)?.ok_or_else(|| self.describe_removal())?;
+        self.sandbox.learn_record(stored.meta_version, &record);
+        self.sandbox.settings.learn_labels(stored);
         Ok(record)
     }
 
-    fn describe_removal(&self) -> HostError {
-        HostError::not_found(format!("{} was removed", self.record.name))
+    fn describe_removal(self) -> HostError {
+        HostError::not_found(format!("{} was removed", self.sandbox.record.name))
     }
 }

@@ -1,6 +1,6 @@
-//! The only code that reads facts from sentences: those of stored records, and the errors of programs
-//! that send no reason. Checkpoints keep the init of their release, so a new field of its protocol
-//! would not spare the host from reading its errors.
+//! The only code that reads facts from sentences: those of stored records, and the errors of
+//! programs that send no reason. Checkpoints keep the init of their release, so a new field of its
+//! protocol would not spare the host from reading its errors.
 //!
 //! No wording here may change. A new fact of a turn becomes a [`crate::turn_notes::TurnNote`].
 

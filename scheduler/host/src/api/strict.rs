@@ -14,7 +14,7 @@ use crate::error::{HostError, Result};
 
 const PREFIX: &str = "/v1/strict/";
 
-/// The strict routes: the path below `sandboxes`, the name and the deed of the operation, and a note.
+/// Each row has the path below `sandboxes`, the name and the deed of the operation, and a note.
 #[rustfmt::skip]
 const ROUTES: [(&str, &str, &str, &str); 6] = [
     ("", "create_sandbox", "Creates and starts a sandbox",

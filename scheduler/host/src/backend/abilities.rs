@@ -1,5 +1,6 @@
 //! The one table of what each kind of sandbox can do, and why not. Every refusal by kind comes from
-//! here, and so does `docs/reference/abilities.md`. `cluster-tests/tests/matrix.rs` tries each cell.
+//! here, and so does `docs/reference/abilities.md`. `cluster-tests/tests/matrix.rs` tries each
+//! cell.
 
 use tidepool_proto::api::Isolation;
 use tidepool_proto::api::volumes::{AttachedVolume, VolumeAccess};

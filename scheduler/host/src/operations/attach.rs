@@ -83,8 +83,8 @@ pub(super) fn check_request(request: &CreateSandbox) -> Result<()> {
 }
 
 impl Attachments {
-    /// Reads the volumes and images of a request, and adds them to the record. Returns `None` if the
-    /// sandbox begins with only its images.
+    /// Reads the volumes and images of a request, and adds them to the record. Returns `None` if
+    /// the sandbox begins with only its images.
     pub(super) async fn prepare(
         host: &Host,
         request: &CreateSandbox,

@@ -284,7 +284,8 @@ import json, os, urllib.request as http
 tools = [{"type": "function", "function": {"name": "bash"}}]
 body = {"model": "m", "messages": [{"role": "user", "content": "hello"}], "tools": tools}
 url = os.environ["OPENAI_BASE_URL"] + "/chat/completions"
-http.urlopen(http.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})).read()'"#;
+headers = {"Content-Type": "application/json"}
+http.urlopen(http.Request(url, json.dumps(body).encode(), headers)).read()'"#;
     column.run("b", agent);
     let turns = column.ask("turn list b")?.0.to_string();
     assert!(turns.contains("(answer of m)"), "{turns}");

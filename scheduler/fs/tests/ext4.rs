@@ -19,6 +19,7 @@ use tidepool_fs::{
     find_ignorable_changes,
 };
 use tidepool_proto::TreeId;
+use tidepool_store_testing::rng::Rng;
 
 use crate::common::{Chunks, Scratch, capture_all, key, noise};
 
@@ -128,20 +129,20 @@ impl Drop for Disk {
     }
 }
 
-pub(crate) struct Random(pub(crate) u64);
+pub(crate) struct Random(Rng);
 
 impl Random {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self(Rng::new(seed, 0))
+    }
+
     pub(crate) fn below(&mut self, bound: usize) -> usize {
-        self.0 = self
-            .0
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1);
-        (self.0 >> 32) as usize % bound
+        self.0.below(bound as u64) as usize
     }
 
     fn bytes(&mut self, bounds: &[usize]) -> Vec<u8> {
         let bound = bounds[self.below(bounds.len())];
-        noise(self.0, self.below(bound))
+        noise(self.0.word(), self.below(bound))
     }
 
     fn name(&mut self, bounds: &[usize]) -> PathBuf {
@@ -177,11 +178,9 @@ pub(crate) fn change(
                 file.write_all_at(&random.bytes(&[9000]), 5 * random.below(span) as u64)?;
             }
             file.set_len(file.metadata()?.len() + random.below(span) as u64)?;
-            // A generator of its own leaves the later changes as they are.
-            let own = &mut Random(random.0 ^ 1);
-            for _ in 0..own.below(4) {
-                let (at, len) = (own.below(span) as u64, 1 + own.below(50_000));
-                match own.below(3) {
+            for _ in 0..random.below(4) {
+                let (at, len) = (random.below(span) as u64, 1 + random.below(50_000));
+                match random.below(3) {
                     0 => file.write_all_at(&vec![0; len], at)?,
                     1 => rustix::fs::fallocate(&file, FallocateFlags::empty(), at, len as u64)?,
                     _ => rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, at, len as u64)?,
@@ -281,7 +280,7 @@ fn check_known_indexes(tree: TreeId, known: &[&TreeIndex], size: u64, chunks: &m
 }
 
 fn check_seed(seed: u64) {
-    let (random, chunks) = (&mut Random(seed), &mut Chunks::default());
+    let (random, chunks) = (&mut Random::new(seed), &mut Chunks::default());
     let (size, mut paths) = (SIZES[seed as usize % SIZES.len()], vec![PathBuf::new()]);
     let original = Disk::empty(size);
     let changes = (0..800).filter(|_| change(random, &original.upper(), &mut paths).is_ok());
@@ -576,7 +575,7 @@ fn tree_without_identities_gets_some_and_they_are_no_change() {
 #[test]
 fn base_gets_the_same_bytes_piece_by_piece() {
     let (dir, chunks) = (Scratch::new("base"), &mut Chunks::default());
-    let random = &mut Random(1);
+    let random = &mut Random::new(1);
     for n in 0..200 {
         fs::write(
             dir.join(&n.to_string()),

@@ -85,7 +85,7 @@ fn guests_tree_equals_the_hosts_own_and_a_damaged_one_names_no_foreign_chunk() {
     };
     let (disk, random, mut paths) = (
         Disk::empty(DISK_BYTES),
-        &mut Random(1),
+        &mut Random::new(1),
         vec![PathBuf::new()],
     );
     let (mut in_guest, mut at_host, store) = (None, None, &mut Chunks::default());

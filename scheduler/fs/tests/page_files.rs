@@ -15,7 +15,11 @@ use crate::ext4::Random;
 
 #[test]
 fn overlapping_writes_and_holes_add_up_to_the_file() {
-    let (dir, random, len) = (Scratch::new("pages"), &mut Random(7), 512 * PAGE as u64);
+    let (dir, random, len) = (
+        Scratch::new("pages"),
+        &mut Random::new(7),
+        512 * PAGE as u64,
+    );
     let (mut chunks, mut index) = (Chunks::default(), PageIndex::default());
     let disk = File::create_new(dir.join("disk")).unwrap();
     disk.set_len(len).unwrap();

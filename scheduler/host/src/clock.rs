@@ -1,5 +1,5 @@
-//! The wall clock of this crate's tests, which a test can pause and move on. Nextest gives each test
-//! a process of its own.
+//! The wall clock of this crate's tests, which a test can pause and move on. Nextest gives each
+//! test a process of its own.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;

@@ -20,7 +20,7 @@ use tokio_util::io::ReaderStream;
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::human;
-use crate::ui::{Ui, flexible, left, right, table};
+use crate::ui::{Column, Ui, flexible, left, right, table};
 
 const BUFFER_BYTES: usize = 1 << 20;
 /// The local path that stands for stdin or stdout.
@@ -103,14 +103,16 @@ pub(crate) async fn list(args: ListArgs, client: &Client, ui: Ui) -> Result<(), 
     ui.print_result(&files, || file_table(&files))
 }
 
+/// The columns of a list of files, in a sandbox or in a volume.
+pub(super) const FILE_COLUMNS: [Column; 5] = [
+    left("MODE"),
+    left("OWNER"),
+    right("SIZE"),
+    left("MODIFIED"),
+    flexible("PATH"),
+];
+
 fn file_table(files: &[FileInfo]) -> String {
-    let columns = [
-        left("MODE"),
-        left("OWNER"),
-        right("SIZE"),
-        left("MODIFIED"),
-        flexible("PATH"),
-    ];
     let row = |file: &FileInfo| {
         let link = file.link.as_ref().map(|to| format!(" -> {to}"));
         vec![
@@ -121,7 +123,7 @@ fn file_table(files: &[FileInfo]) -> String {
             human::escape(&format!("{}{}", file.path, link.unwrap_or_default())),
         ]
     };
-    table(&columns, files.iter().map(row).collect())
+    table(&FILE_COLUMNS, files.iter().map(row).collect())
 }
 
 pub(crate) async fn copy(args: CopyArgs, client: &Client, ui: Ui) -> Result<(), Failure> {

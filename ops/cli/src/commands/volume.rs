@@ -13,6 +13,7 @@ use tokio_util::io::ReaderStream;
 
 use crate::args::parse_not_empty;
 use crate::client::Client;
+use crate::commands::files::FILE_COLUMNS;
 use crate::failure::Failure;
 use crate::human;
 use crate::key::KeyArg;
@@ -189,13 +190,6 @@ fn list_volumes(all: &[VolumeInfo]) -> String {
 }
 
 fn list_entries(entries: &[VolumeEntry]) -> String {
-    let columns = [
-        left("MODE"),
-        left("OWNER"),
-        right("SIZE"),
-        left("MODIFIED"),
-        flexible("PATH"),
-    ];
     let row = |entry: &VolumeEntry| {
         let end = match &entry.link {
             Some(target) => format!(" -> {target}"),
@@ -210,7 +204,7 @@ fn list_entries(entries: &[VolumeEntry]) -> String {
             human::escape(&format!("{}{end}", entry.path)),
         ]
     };
-    table(&columns, entries.iter().map(row).collect())
+    table(&FILE_COLUMNS, entries.iter().map(row).collect())
 }
 
 /// Describes the volumes of a sandbox, each in a line.

@@ -20,7 +20,8 @@ const ROUTES: [(&str, &str, &str, &str); 6] = [
     ("", "create_sandbox", "Creates and starts a sandbox",
         "Hosts before 0.4 lack this route, so they refuse too."),
     ("/{sandbox}/exec", "run_exec", "Runs a command as one turn",
-        "Hosts before 0.5 lack this route. They would run a command with a `service` in another one."),
+        "Hosts before 0.5 lack this route. They would run a command with a `service` in another \
+         one."),
     ("/{sandbox}/fork", "fork_sandbox", "Creates a fork", ""),
     ("/{sandbox}/forks", "fork_many", "Creates many forks", ""),
     ("/{sandbox}/restore", "restore_sandbox", "Restores a sandbox", ""),

@@ -3,7 +3,7 @@
 //! cell.
 
 use tidepool_proto::api::Isolation;
-use tidepool_proto::api::volumes::{AttachedVolume, VolumeAccess};
+use tidepool_proto::api::volumes::VolumeAccess;
 use tidepool_runtime::SandboxSpec;
 
 use self::Cell::{NoEffect, Refused, Yes};
@@ -132,9 +132,9 @@ impl Ability {
 pub(crate) fn check_parts(
     name: &str,
     spec: &SandboxSpec,
-    volumes: &[AttachedVolume],
+    volumes: impl IntoIterator<Item = VolumeAccess>,
 ) -> Result<()> {
-    let of_volumes = volumes.iter().map(|volume| match volume.access {
+    let of_volumes = volumes.into_iter().map(|access| match access {
         VolumeAccess::Image => Ability::MountedImages,
         _ => Ability::Volumes,
     });

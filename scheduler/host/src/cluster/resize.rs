@@ -67,7 +67,8 @@ async fn list_hosts(host: &Host, sandbox: &Sandbox) -> Result<Vec<HostRecord>> {
     let needed = [feature.to_owned()];
     if let Some(old) = hosts.iter().find(|other| !other.meets(&needed)) {
         return Err(HostError::conflict(format!(
-            "host {} would undo a resize, since it lacks the feature {feature}; upgrade or remove it",
+            "host {} would undo a resize, since it lacks the feature {feature}; upgrade or \
+             remove it",
             old.name
         )));
     }

@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use rustix::fs::statvfs;
 use tidepool_proto::ErrorKind;
 
 use crate::disks::sandbox_disk::{BLOCK, Disk, DiskUsage};
-use crate::error::{Context, HostError, Obstacle, Result};
+use crate::error::{HostError, Obstacle, Result};
+use crate::state::limits::read_available_bytes;
 
 /// Space of deleted files that a disk image may keep, while the host has enough free space.
 const TRIM_BYTES: u64 = 256 << 20;
@@ -156,9 +156,7 @@ impl DiskSpace {
 
     /// Returns the free space as `df` shows it.
     pub(crate) fn read_all_free_bytes(&self) -> Result<u64> {
-        let stat = statvfs(&self.dir);
-        let stat = stat.context(format!("reading the free space of {}", self.dir.display()))?;
-        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+        read_available_bytes(&self.dir)
     }
 
     /// Returns whether there is space to unpack an image in advance.

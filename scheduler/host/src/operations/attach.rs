@@ -82,6 +82,16 @@ pub(super) fn check_request(request: &CreateSandbox) -> Result<()> {
     Err(HostError::invalid(text))
 }
 
+/// Lists how a request wants to use its volumes and mounted images.
+pub(super) fn list_accesses(request: &CreateSandbox) -> Vec<VolumeAccess> {
+    let volumes = request.volumes.iter().map(|mount| match mount.read_only {
+        true => VolumeAccess::Read,
+        false => VolumeAccess::Write,
+    });
+    let images = request.image_mounts.iter().map(|_| VolumeAccess::Image);
+    volumes.chain(images).collect()
+}
+
 impl Attachments {
     /// Reads the volumes and images of a request, and adds them to the record. Returns `None` if
     /// the sandbox begins with only its images.

@@ -68,15 +68,15 @@ pub(crate) async fn create_sandbox(
     };
     let workdir = Some(request.cwd.as_ref().unwrap_or(&image.cwd).clone());
     let workdir = workdir.filter(|dir| dir.len() > 1);
-    let policy = request.egress.clone();
-    let mut record = build_record(host, request.clone(), image, origin, team.as_ref())?;
+    let mut record = build_record(host, &request, image, origin, team.as_ref())?;
     join_team(&mut record, team.as_ref());
     let own = group.map(|group| group.complete_record(host, &mut record, team.as_ref()));
-    let attachments = Attachments::prepare(host, &request, &mut record, own.transpose()?, &report);
+    let own = own.transpose()?;
+    check_parts(&record.name, &record.spec, attach::list_accesses(&request))?;
+    let attachments = Attachments::prepare(host, &request, &mut record, own, &report);
     let mut attachments = Box::pin(attachments).await?;
-    check_parts(&record.name, &record.spec, &record.volumes)?;
     add_need(host, &mut record)?;
-    if let Some(policy) = policy {
+    if let Some(policy) = request.egress {
         apply_policy(host, &mut record, policy).await?;
     }
     let (name, origin) = (record.name.clone(), record.origin.clone());
@@ -126,7 +126,7 @@ pub(crate) async fn create_sandbox(
 /// Checks a request, and completes it with the image's settings and this host's limits.
 fn build_record(
     host: &Host,
-    request: CreateSandbox,
+    request: &CreateSandbox,
     image: ImageInfo,
     origin: Option<Origin>,
     team: Option<&TeamSettings>,
@@ -135,7 +135,7 @@ fn build_record(
     if team.is_some_and(|team| !team.accounts) {
         services.remove_keys();
     }
-    let mut spec = build_spec(&request, &image, &services)?;
+    let mut spec = build_spec(request, &image, &services)?;
     spec.isolation = choose_isolation(host, request.isolation, team)?;
     spec.memory_bytes = spec.memory_bytes.or(choose_memory(host, spec.isolation));
     let mut spec = host.limits.complete(spec, 0);
@@ -150,18 +150,18 @@ fn build_record(
         None if request.accept_older => Fallback::Older,
         None => Fallback::Files,
     };
-    let lifetime = begin_lifetime(&request)?;
+    let lifetime = begin_lifetime(request)?;
     Ok(SandboxRecord {
-        name: request.name,
-        ignore: request.ignore,
-        agent: request.agent,
-        model_urls: request.model_urls,
+        name: request.name.clone(),
+        ignore: request.ignore.clone(),
+        agent: request.agent.clone(),
+        model_urls: request.model_urls.clone(),
         accept_older: fallback == Fallback::Older,
         accept_files: fallback == Fallback::Files,
         require_processes: request.require_processes,
         durability: request.durability,
         skip_untouched_servers: request.skip_untouched_servers,
-        annotation: request.annotation,
+        annotation: request.annotation.clone(),
         origin,
         image_name: image.name,
         image: image.tree,
@@ -177,8 +177,8 @@ fn build_record(
         sleep_after_s: request.sleep_after_s,
         lifetime,
         has_expired: false,
-        labels: request.labels,
-        needs: request.needs,
+        labels: request.labels.clone(),
+        needs: request.needs.clone(),
         volumes: Vec::new(),
         egress: None,
         unknown: UnknownFields::default(),

@@ -9,11 +9,11 @@ use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt;
 use serde::de::DeserializeOwned;
 use tidepool_basics::tasks;
+use tidepool_proto::ErrorKind;
 use tidepool_proto::api::files::*;
 use tidepool_proto::api::{ExecEvent, ExecRequest};
 use tidepool_proto::turn::{ExitStatus, TurnRecord};
 use tidepool_proto::turn_notes::TurnNote;
-use tidepool_proto::{ErrorKind, ErrorReason};
 use tidepool_runtime::{ExitStatus as JobStatus, JobControl};
 use tokio::sync::mpsc;
 
@@ -205,8 +205,7 @@ impl Files {
         };
         // The tool did not start: its directory is gone, or its key has run in the root before.
         let needs_root = |e: &FileError| {
-            let is_repeated =
-                e.kind == ErrorKind::Conflict && e.reason != Some(ErrorReason::RolledBack);
+            let is_repeated = e.kind == ErrorKind::Conflict && e.reason.is_none();
             e.errno.is_none() && (is_repeated || e.kind == ErrorKind::Invalid)
         };
         match self.run_change(request).await {

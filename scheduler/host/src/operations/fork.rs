@@ -253,7 +253,8 @@ async fn prepare_fork(
     if !request.stopped {
         record.lifetime = inherit_lifetime(parent);
     }
-    check_parts(&record.name, &record.spec, &record.volumes)?;
+    let volumes = record.volumes.iter().map(|volume| volume.access);
+    check_parts(&record.name, &record.spec, volumes)?;
     join_team(&mut record, team);
     add_need(host, &mut record)?;
     inherit_policy(host, parent, request, &mut record).await?;

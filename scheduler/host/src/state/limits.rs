@@ -44,6 +44,12 @@ impl Machine {
     }
 }
 
+/// Reads the free space of a directory's file system, as `df` shows it.
+pub(crate) fn read_available_bytes(dir: &Path) -> Result<u64> {
+    let disk = statvfs(dir).context(format!("reading the free space of {}", dir.display()))?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
 /// The limits of this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {

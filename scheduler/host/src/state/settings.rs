@@ -9,7 +9,7 @@ use rustix::fs::{StatVfsMountFlags, statvfs};
 use tidepool_scheduler_core::mountinfo;
 
 use crate::config::Config;
-use crate::state::limits::{Limits, Machine};
+use crate::state::limits::{Limits, Machine, read_available_bytes};
 use crate::state::pod::check_pod;
 
 const OLDEST_KERNEL: [u32; 2] = [6, 1];
@@ -80,8 +80,8 @@ fn check_state_dir(config: &Config) -> Option<String> {
         ));
     }
     let limits = Limits::choose(&config.limits, Machine::read(dir).ok()?, false);
-    let disk = statvfs(dir).ok()?;
-    let (free, reserved) = (disk.f_bavail * disk.f_frsize, limits.count_reserved_disk());
+    let free = read_available_bytes(dir).ok()?;
+    let reserved = limits.count_reserved_disk();
     (free.saturating_sub(reserved) < LEAST_BYTES).then(|| {
         format!(
             "sandboxes have no space: {shown} has {} MiB free, and --keep-disk and --leave-disk \

@@ -9,10 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, statfs, statvfs};
+use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, statfs};
 
 use crate::error::{Context, HostError, Result};
 use crate::state::layout;
+use crate::state::limits::read_available_bytes;
 use crate::state::programs::run_program;
 
 /// How long a starting daemon waits for the lock, and the pause between its attempts.
@@ -159,8 +160,7 @@ fn lock_directory(root: &Path) -> Result<File> {
 /// Sets space aside, or frees it if the disk is full. Returns whether the disk is full.
 fn adjust_ballast(root: &Path) -> Result<bool> {
     let path = root.join("ballast");
-    let free = statvfs(root).context(format!("looking at the room of {}", root.display()))?;
-    let free = free.f_bavail.saturating_mul(free.f_frsize);
+    let free = read_available_bytes(root)?;
     let have = fs::metadata(&path).map_or(0, |m| m.len());
     if free < BALLAST / 2 {
         let gave = fs::remove_file(&path).is_ok();

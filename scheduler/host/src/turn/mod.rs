@@ -63,7 +63,9 @@ impl Turns<'_> {
     /// Ends a turn. Afterwards its record, and its checkpoint if it needs one, are committed.
     ///
     /// With `boundary`, agents get answers again right after the capture, before the commit.
-    #[tracing::instrument(name = "turn", level = "debug", skip_all, fields(sandbox = %self.sandbox.id))]
+    #[tracing::instrument(
+        name = "turn", level = "debug", skip_all, fields(sandbox = %self.sandbox.id)
+    )]
     pub(crate) async fn end_turn(
         self,
         state: &mut TurnState,
@@ -76,7 +78,8 @@ impl Turns<'_> {
             let Some(obstacle) = find_obstacle(&ended, state) else {
                 break;
             };
-            tracing::info!(sandbox = %self.sandbox.record.name, ?obstacle, "capturing a turn again");
+            let name = &self.sandbox.record.name;
+            tracing::info!(sandbox = %name, ?obstacle, "capturing a turn again");
             state.forget_observations();
             let may_improve =
                 obstacle != Obstacle::DiskFull || free_space_for_turn(self.host).await;

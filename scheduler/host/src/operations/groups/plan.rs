@@ -158,7 +158,7 @@ impl PlannedGroup {
         spec.pids = services.clone().try_fold(0, add_pids);
         spec.cpu_millis = services.clone().try_fold(0, add_cpus);
         spec.group = Some(Box::new(self.plan.clone()));
-        check_parts(&record.name, spec, &[])?;
+        check_parts(&record.name, spec, [])?;
         spec.validate()?;
         let bytes = serde_json::to_vec(spec)
             .map_err(HostError::caused_by)?

@@ -10,6 +10,7 @@
 //! - [`pool`]: hosts and clusters that tests share
 //! - [`store`]: a single store process; [`release`]: the programs of a released version
 //! - [`registry`], [`s3`]: an image registry and a bucket, both with faults
+//! - [`cloud`]: the metadata service that gives a spot host its notice
 //! - [`counter`]: a server whose memory tests follow
 //! - [`plain_runc`]: a container without Tidepool, as the reference of comparisons
 //! - [`output`], [`random`]: results of commands, and random choices from a printed seed
@@ -24,6 +25,7 @@
 pub mod agents;
 pub mod api;
 pub mod clients;
+pub mod cloud;
 pub mod cluster;
 pub mod counter;
 pub mod figures;

@@ -4,6 +4,7 @@ mod departures;
 pub(crate) mod leases;
 mod links;
 mod repair;
+mod spot;
 
 use std::ffi::OsStr;
 use std::ffi::OsString;

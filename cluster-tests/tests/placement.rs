@@ -224,3 +224,15 @@ fn draining_host_passes_a_restore_and_a_rollback_on() {
         assert_eq!(status["sandboxes_running"], 1, "{start}");
     }
 }
+
+#[test]
+fn memory_of_other_software_is_not_free_for_sandboxes() {
+    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap();
+    let machine_kib: u64 = meminfo.split_whitespace().nth(1).unwrap().parse().unwrap();
+    let host = TestHost::with_options([format!("--total-memory={machine_kib}KiB").into()]);
+    let held = std::hint::black_box(vec![1u8; 64 << 20]);
+    let memory = &run(&host, "status").json()["memory"];
+    assert_eq!(memory["used_bytes"], 0, "{memory}");
+    let free = memory["free_bytes"].as_u64().unwrap();
+    assert!(free + held.len() as u64 <= machine_kib << 10, "{memory}");
+}

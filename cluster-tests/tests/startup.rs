@@ -64,6 +64,29 @@ fn unused_host_waits_for_its_separate_store_and_finds_it_by_name() {
 }
 
 #[test]
+fn spot_host_without_its_token_is_refused_before_it_makes_any_state() {
+    let mut host = TestHost::prepare();
+    for (options, cause) in [
+        ("--spot none", "host invite --spot"),
+        ("--spot none --join tph1.AA", "has no store node"),
+        (
+            "--spot none --join tps1.AAAAAAAAAAAAAAAA",
+            "cut off or mistyped",
+        ),
+        ("--listen 127.0.0.1:0 --join tps1.AA", "set --spot"),
+    ] {
+        host.clear_options();
+        for pair in Vec::from_iter(options.split(' ')).chunks(2) {
+            host.add_option(pair[0], pair[1]);
+        }
+        let refusal = host.start_refused();
+        assert!(refusal.contains(cause), "{options}: {refusal}");
+        assert!(!host.state().exists());
+    }
+    host.stop_for_good();
+}
+
+#[test]
 fn member_that_starts_before_its_peers_waits_for_them() {
     let mut fleet = Fleet::new(3);
     for i in 0..3 {

@@ -14,6 +14,8 @@ pub use crate::messages::{
 pub const MAX_REVOKED: usize = 10_000;
 /// The longest common name, in bytes.
 pub const MAX_NAME: usize = 64;
+/// The common name of the certificate in a token for spot hosts.
+pub const SPOT_TOKEN_NAME: &str = "spot-token";
 /// A certificate is valid from this long before its issue, for clocks that differ.
 pub const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 const LONGEST_WARNING_MS: u64 = 30 * 24 * 3600 * 1000;

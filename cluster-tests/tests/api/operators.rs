@@ -173,7 +173,11 @@ fn check_tenant(tenant: &Api, root: &Api) {
         "a request is missing above"
     );
     // As in b337477.
-    let invitation = tenant.ask(calls::invite_hosts(&InviteHosts { minutes, uses }));
+    let invitation = tenant.ask(calls::invite_hosts(&InviteHosts {
+        minutes,
+        uses,
+        spot: false,
+    }));
     assert!(!invitation.unwrap().token.is_empty());
     for refusal in refusals {
         assert_eq!(refusal.kind(), ErrorKind::Denied, "{refusal}");

@@ -4,6 +4,7 @@ mod names;
 mod pulls;
 mod real_registry;
 mod tokens;
+mod volume;
 
 use std::ffi::OsString;
 use std::fs;

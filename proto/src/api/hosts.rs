@@ -45,6 +45,7 @@ pub struct HostStatus {
 pub struct HostMemory {
     /// The memory that sandboxes use or are about to use, without their cached files.
     pub used_bytes: u64,
+    /// The memory that sandboxes can still get. Other software on the machine may lessen it.
     pub free_bytes: u64,
     /// The number of sandboxes that wait until a host has memory for them: the host's own, and
     /// those whose creation it was asked for.
@@ -100,14 +101,20 @@ pub struct HostInfo {
 pub struct InviteHosts {
     /// The lifetime of the token.
     pub minutes: u64,
-    /// How many hosts may use the token.
+    /// How many hosts may use the token. It must be 0 with `spot`.
     pub uses: u32,
+    /// The token is for any number of spot hosts, which get no store node and no operator's rights.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub spot: bool,
 }
 
 /// A token for `tidepool-host --join`. Whoever has it can read everything in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HostInvitation {
     pub token: String,
+    /// For spot hosts: the serial number of the token's certificate, by which it can be revoked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub serial: Option<String>,
 }
 
 /// Changes the state of a host.

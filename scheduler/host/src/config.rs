@@ -36,6 +36,16 @@ pub enum VmCpu {
     Zen,
 }
 
+/// The cloud that may take a spot host's machine away.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum SpotCloud {
+    Aws,
+    Gcp,
+    Azure,
+    #[value(name = "none")]
+    Unwatched,
+}
+
 /// The choice of a probe set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Probes {
@@ -95,7 +105,7 @@ pub struct LimitOptions {
     pub leave_disk: Option<u64>,
 
     /// Memory that holds the dumps of processes until they are sent to the store [default: 5/16 of
-    /// the memory]
+    /// the memory, but at most 40GiB, or 2.5 times a larger --sandbox-memory]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub dump_memory: Option<u64>,
 
@@ -342,6 +352,7 @@ impl From<DurabilityOption> for Durability {
 #[command(name = "tidepool-host", about)]
 #[command(after_help = "For the command that manages hosts, see `tidepool host --help`.")]
 #[command(group(ArgGroup::new("store_access").multiple(true)))]
+#[command(group(ArgGroup::new("member").multiple(true)))]
 pub struct Config {
     /// TOML file whose keys are these options without the leading dashes. Flags and environment
     /// variables override the file. The service reads /etc/tidepool/host.toml.
@@ -442,9 +453,19 @@ pub struct Config {
     pub domain_key: Option<PathBuf>,
 
     /// How long after this host's loss a separate store removes the host from `tidepool host list`;
-    /// 0s means never. A host that was removed in this way can still come back.
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_seconds)]
-    pub forget_after: u32,
+    /// 0s means never. A host that was removed in this way can still come back [default: 1h, or 10s
+    /// with --spot].
+    #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
+    pub forget_after: Option<u32>,
+
+    /// Makes this host a spot host, which has no store node, and evacuates at the notice of this
+    /// cloud. `none` watches no notice. Give --join a token from `tidepool host invite --spot`.
+    #[arg(long, value_enum, value_name = "CLOUD", groups = ["store_access", "member"])]
+    pub spot: Option<SpotCloud>,
+
+    /// Address of the cloud's metadata service. Tests name an imitation.
+    #[arg(long, hide = true, default_value = "169.254.169.254:80")]
+    pub spot_metadata: SocketAddr,
 
     /// How long the cluster waits for this daemon to restart after SIGTERM, before other hosts
     /// restore its sandboxes [default: 1m in a pod and for `systemctl restart`, else 0s].
@@ -463,8 +484,14 @@ pub struct Config {
     pub certificate_lifetime: Option<Duration>,
 
     /// Address at which the other hosts of a cluster reach this host. The API uses TCP, and the
-    /// store node uses UDP. Without this option, the host is not part of a cluster.
-    #[arg(long, env = "TIDEPOOL_LISTEN", value_name = "HOST:PORT")]
+    /// store node uses UDP. Without this option, the host is not part of a cluster. A spot host
+    /// takes port 7440 of the address from which it reaches the store.
+    #[arg(
+        long,
+        env = "TIDEPOOL_LISTEN",
+        value_name = "HOST:PORT",
+        group = "member"
+    )]
     #[arg(value_parser = parse_listen_address)]
     pub listen: Option<SocketAddr>,
 
@@ -518,7 +545,7 @@ pub struct Config {
 
     /// Join token from `tidepool host invite`. A host that has no images and no sandboxes joins
     /// that cluster. A host that has joined already ignores the token.
-    #[arg(long, env = "TIDEPOOL_JOIN", value_name = "TOKEN", requires = "listen")]
+    #[arg(long, env = "TIDEPOOL_JOIN", value_name = "TOKEN", requires = "member")]
     pub join: Option<String>,
 
     /// Address range for the links between this host and its sandboxes. Each sandbox with a network
@@ -537,9 +564,9 @@ pub struct Config {
     pub outbound_ca: Vec<PathBuf>,
 
     /// Size in GiB of the sparse file with an ext4 file system, which the daemon creates if
-    /// --state-dir is not on ext4.
-    #[arg(long, default_value_t = 32)]
-    pub image_gib: u64,
+    /// --state-dir is not on ext4. A smaller file grows at the start [default: the disk's size].
+    #[arg(long)]
+    pub image_gib: Option<u64>,
 
     /// Memory-backed directory that holds the dumps of processes until they are sent to the store.
     #[arg(long, default_value = "/dev/shm")]
@@ -663,6 +690,16 @@ impl Config {
     pub(crate) fn list_features(&self) -> Vec<String> {
         let built_in = needs::BUILT_IN.iter().map(|name| (*name).to_owned());
         built_in.chain(self.feature.iter().cloned()).collect()
+    }
+
+    /// Returns how many seconds after this host's loss the store forgets it. 0 means never.
+    pub(crate) fn choose_forget_after(&self) -> u32 {
+        // A lost store node needs an operator, and the record of its host names it.
+        if self.store.is_empty() {
+            return 0;
+        }
+        let default = if self.spot.is_some() { 10 } else { 3600 };
+        self.forget_after.unwrap_or(default)
     }
 
     /// Returns the name of this host: the one of the options, or the machine's.

@@ -11,6 +11,7 @@
 //! | [`container`] | the back end of containers: runc, CRIU, the inspector, process memory |
 //! | `vm` | the back end of microVMs: QEMU, the guest's agent, saved machines |
 //! | `kubernetes` | cordons and drains of this host's node |
+//! | `notices` | the evacuation of a spot host whose cloud takes it away |
 //! | `backup` | backups on request and on a schedule; the start of restored sandboxes |
 //! | `builds` | image builds and their cache |
 //! | `compose` | Compose projects as groups in the types of the API |
@@ -70,6 +71,7 @@ mod kubernetes;
 pub mod membership;
 mod metrics;
 mod models;
+mod notices;
 mod operations;
 pub mod progress;
 pub mod run;

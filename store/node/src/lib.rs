@@ -86,6 +86,7 @@ pub use maintenance::gc;
 pub use maintenance::scrub::ScrubReport;
 pub use membership::founding::found_or_join;
 pub use membership::issued::CertificateOrder;
+pub use membership::join::Token;
 pub use membership::pki::{Role, holder_of, role_of, role_of_identity};
 pub use membership::renewal::HostIssuer;
 pub use membership::secret::StoreSecret;

@@ -236,6 +236,19 @@ impl Leases {
         (self.loads).list_candidates(hosts, &fleet.load, |id| self.is_heard(id, now), now)
     }
 
+    /// Returns whether the leader of a term is new, and may yet hear from a host whose load it does
+    /// not know. Placements wait so long, since such a host would get no sandbox of a burst.
+    pub fn awaits_reports(&self, fleet: &Fleet, term: u64, now: Duration) -> bool {
+        let is_new = match self.takeover {
+            Takeover::Due { .. } => true,
+            Takeover::Done { at } => now < at + SILENCE,
+        };
+        let is_unknown = |(id, host): (HostId, &Host)| {
+            host.knows_placement() && self.loads.find_report(id, now).is_none()
+        };
+        self.term != term || (is_new && list_lease_holders(fleet).any(is_unknown))
+    }
+
     /// Answers a host's request for placements, among the hosts of its domain.
     pub fn place(
         &mut self,

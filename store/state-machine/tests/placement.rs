@@ -419,3 +419,19 @@ fn eviction_takes_the_cheapest_sandboxes_that_end_the_shortage() {
     assert_eq!(choose(&[(1200, Idle), (5, Idle)], 1205), [0; 0]);
     assert_eq!(choose(&[(900, Idle)], 940), [0; 0]);
 }
+
+#[test]
+fn new_leader_awaits_the_reports_of_all_hosts_but_not_for_long() {
+    let mut leader = Leader::new(&[(0, 0), (0, 0), (0, 0)]);
+    let awaits = |leader: &Leader| leader.leases.awaits_reports(&leader.fleet, 2, leader.now);
+    assert!(awaits(&leader), "its reports are of an earlier term");
+    leader.leases.lead(2, None);
+    plan(&leader.fleet, &mut leader.leases, leader.now);
+    leader.report(0, build_load(0, 0));
+    leader.report(1, build_load(0, 0));
+    assert!(awaits(&leader));
+    let later = leader.now + Duration::from_secs(2);
+    assert!(!leader.leases.awaits_reports(&leader.fleet, 2, later));
+    leader.report(2, build_load(0, 0));
+    assert!(!awaits(&leader));
+}

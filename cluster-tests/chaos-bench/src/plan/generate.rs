@@ -208,7 +208,20 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
         add_groups(&mut script.setup, seed, version);
         add_untouched_servers(&mut script.setup, seed);
     }
+    if script.setup.is_wholly_of_0_6(version) && script.setup.hosts > 1 {
+        add_reclaims(&mut script.steps, seed);
+    }
     script
+}
+
+/// Some drains become the notice of a cloud, so that they meet what planned stops meet.
+fn add_reclaims(steps: &mut [Step], seed: u64) {
+    let random = &mut Random::new(seed.rotate_left(24) ^ 107);
+    for step in steps {
+        if step.operation == Operation::Drain && random.one_in(2) {
+            step.operation = Operation::Reclaim;
+        }
+    }
 }
 
 /// The variable makes the workload's server wake up by itself.

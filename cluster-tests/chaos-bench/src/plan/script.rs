@@ -147,6 +147,8 @@ pub(crate) enum Operation {
     Overfill,
     Grow,
     ReplaceHost,
+    /// Moves a sandbox to a new spot host, whose cloud then takes it away after a notice.
+    Reclaim,
     /// Waits for the end of the fault under way.
     Settle,
     Audit,

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tidepool_cluster_tests::agents::ScriptedModel;
+use tidepool_cluster_tests::cloud::CloudImitation;
 use tidepool_cluster_tests::cluster::TestCluster;
 use tidepool_cluster_tests::issue_certificate;
 use tidepool_cluster_tests::network::{Acceptor, TestNetwork, ip};
@@ -32,7 +33,7 @@ enum Store {
 
 pub(crate) struct Machines {
     pub(crate) hosts: Vec<Machine>,
-    /// A new host outside the cluster, while a step checks restores there.
+    /// A new host that lives for one step, which checks restores there.
     pub(crate) auditor: Option<Machine>,
     pub(crate) setup: Setup,
     pub(crate) model: ScriptedModel,
@@ -123,6 +124,26 @@ impl Machines {
         options.push("--chunk-cache=0".into());
         let machine = self.start_machine(AUDITOR, options, true);
         self.auditor.insert(machine).host.socket()
+    }
+
+    /// Starts a spot host on the auditor's machine. Without a token, it gets a certificate. Returns
+    /// its name and its cloud.
+    pub(crate) fn start_spot_host(
+        &mut self,
+        cloud: &str,
+        token: Option<&str>,
+    ) -> (String, CloudImitation) {
+        let imitation = CloudImitation::start(&self.network().open(AUDITOR).expect("a namespace"));
+        let mut options = self.setup.host_options.clone();
+        options.retain(|o| !o.starts_with("--retention") && !o.starts_with("--forget-after"));
+        options.extend([
+            format!("--spot={cloud}"),
+            format!("--spot-metadata={}", imitation.addr),
+            "--forget-after=1s".into(),
+        ]);
+        options.extend(token.map(|token| format!("--join={token}")));
+        let machine = self.start_machine(AUDITOR, options, token.is_none());
+        (self.auditor.insert(machine).name(), imitation)
     }
 
     /// Starts a host with an empty store of its own and the domain key. Returns its socket.

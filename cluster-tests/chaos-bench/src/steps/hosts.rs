@@ -1,6 +1,7 @@
 //! Changes of the fleet: moves, drains, new hosts and replaced ones.
 
 use tidepool_cluster_tests::api::calls;
+use tidepool_cluster_tests::cloud::CLOUDS;
 use tidepool_proto::api::MoveSandbox;
 use tidepool_proto::api::health::HealthState;
 
@@ -33,19 +34,50 @@ pub(super) fn drain_holder(world: &mut World, place: usize) -> Checked {
     let name = &client.entrances[world.find_holder(&world.sandboxes[&place])?].name;
     let verb = world.random.pick(&["drain", "evacuate --deadline=60s"]);
     client.run_cli(&format!("host {verb} {name}"))?;
-    client.retry(|entrance| {
+    wait_until_empty(world, name)?;
+    client
+        .run_cli(&format!("host drain {name} --undo"))
+        .map(drop)
+}
+
+fn wait_until_empty(world: &World, name: &str) -> Checked {
+    world.client.retry(|entrance| {
         let hosts = entrance.api.ask(calls::list_hosts())?;
         match hosts
             .iter()
-            .find(|host| host.name == *name && host.sandboxes > 0)
+            .find(|host| host.name == name && host.sandboxes > 0)
         {
             Some(host) => Err(Failure::not_yet(format!("a drain has left {host:?}"))),
             None => Ok(()),
         }
+    })
+}
+
+/// Moves a sandbox to a new spot host, gives that host a notice, and then destroys its machine.
+pub(super) fn visit_spot_host(world: &mut World, sandbox: &mut Sandbox) -> Checked {
+    save_memory(world, sandbox)?;
+    // The hosts of a separate store lack the rights to make a token.
+    let is_embedded = world.setup.store_nodes == 0;
+    let invitation = is_embedded.then(|| world.client.run_cli("host invite --spot"));
+    let invitation = invitation.transpose()?.unwrap_or_default();
+    let cloud = *world.random.pick(&CLOUDS);
+    let (host, imitation) =
+        (world.machines.lock()).start_spot_host(cloud, invitation["token"].as_str());
+    let request = MoveSandbox { host };
+    world.ask_about(sandbox, |api| {
+        api.ask(calls::move_sandbox(&sandbox.name, &request))
     })?;
-    client
-        .run_cli(&format!("host drain {name} --undo"))
-        .map(drop)
+    imitation.set_notice(true);
+    world.client.retry(|entrance| {
+        let shown = entrance.api.ask(calls::show_sandbox(&sandbox.name))?;
+        let has_left = shown.host.is_some_and(|host| host != request.host);
+        (has_left.then_some(())).ok_or_else(|| Failure::not_yet("a notice has moved nothing"))
+    })?;
+    world.wait_for_phase(sandbox)?;
+    wait_until_empty(world, &request.host)?;
+    drop(imitation);
+    world.machines.lock().auditor = None;
+    wait_until_forgotten(world, &request.host)
 }
 
 pub(super) fn find_free_number(world: &World) -> Option<u64> {

@@ -50,6 +50,7 @@ pub(crate) fn take_step(world: &mut World, step: Step) -> Checked<bool> {
             | Operation::Audit
             | Operation::Grow
             | Operation::ReplaceHost
+            | Operation::Reclaim
     );
     // A killed sandbox is neither paused nor running, and a backup would keep that.
     let needs_life = matches!(
@@ -125,7 +126,9 @@ fn applies(world: &World, step: Step) -> bool {
         Operation::Wake => !runs,
         Operation::Stop => sandbox.phase != Dead,
         Operation::Rollback => sandbox.phase != Paused,
-        Operation::Move | Operation::Drain => is_cluster && sandbox.phase != Dead,
+        Operation::Move | Operation::Drain | Operation::Reclaim => {
+            is_cluster && sandbox.phase != Dead
+        }
         Operation::ReplaceHost | Operation::Rebalance => is_cluster,
         Operation::Overfill => world.setup.host_options.iter().any(|o| o == SMALL_MEMORY),
         Operation::Grow => is_cluster && hosts::find_free_number(world).is_some(),
@@ -198,6 +201,7 @@ fn dispatch(
         Operation::Overfill => placement::overfill_holder(world, place),
         Operation::Grow => hosts::add_host(world),
         Operation::ReplaceHost => hosts::replace_holder(world, place),
+        Operation::Reclaim => lend(world, place, hosts::visit_spot_host),
         Operation::Settle => Ok(()),
         Operation::Audit => audit::audit_checkpoints(world),
         Operation::Fault(fault) => {

@@ -13,7 +13,7 @@ use tidepool_proto::api::{
 
 use crate::client::Client;
 use crate::commands::status;
-use crate::failure::Failure;
+use crate::failure::{Cause, Failure};
 use crate::help;
 use crate::human;
 use crate::ui::{Ui, flexible, left, right, table};
@@ -25,6 +25,9 @@ const LOSS_POLL: Duration = Duration::from_millis(250);
 const ARRIVAL_TIME: Duration = Duration::from_secs(1);
 /// The machine may go at any moment, so `evacuate` spends no more time on its warnings.
 const WARNING_TIME: Duration = Duration::from_secs(4);
+const YEAR_MINUTES: u64 = 365 * 24 * 60;
+/// The longest lifetime of a token with which store nodes join.
+const MAX_JOIN_MINUTES: u64 = 30 * 24 * 60;
 
 #[derive(Debug, Serialize)]
 struct ChangedHost {
@@ -54,12 +57,17 @@ pub(crate) enum HostCommand {
     /// Print a join token, with which new hosts can join the cluster
     #[command(after_help = help::HOST_INVITE_AFTER)]
     Invite {
-        /// Lifetime of the token in minutes
-        #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=43200))]
-        minutes: u64,
+        /// Lifetime of the token in minutes: at most 30 days, or ten years with --spot [default:
+        /// 60, or a year with --spot]
+        #[arg(long, value_parser = clap::value_parser!(u64).range(1..=10 * YEAR_MINUTES))]
+        minutes: Option<u64>,
         /// Number of hosts that may join with the token
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
         uses: u32,
+        /// Make a token for any number of spot hosts, which get no store node and no operator's
+        /// rights
+        #[arg(long, conflicts_with = "uses")]
+        spot: bool,
     },
     /// Move the sandboxes of a host to other hosts, and let the host take no new sandboxes
     Drain {
@@ -107,7 +115,14 @@ pub(crate) async fn run(command: HostCommand, client: &Client, ui: Ui) -> Result
     match command {
         HostCommand::Show => status::run(Default::default(), client, ui).await,
         HostCommand::List => list_hosts(client, ui).await,
-        HostCommand::Invite { minutes, uses } => invite_hosts(client, ui, minutes, uses).await,
+        HostCommand::Invite {
+            minutes,
+            spot: true,
+            ..
+        } => invite_spot_hosts(client, ui, minutes.unwrap_or(YEAR_MINUTES)).await,
+        HostCommand::Invite { minutes, uses, .. } => {
+            invite_hosts(client, ui, minutes.unwrap_or(60), uses).await
+        }
         HostCommand::Drain {
             host, undo: true, ..
         } => change_host(client, ui, &host, "active").await,
@@ -158,9 +173,42 @@ async fn list_hosts(client: &Client, ui: Ui) -> Result<(), Failure> {
 }
 
 async fn invite_hosts(client: &Client, ui: Ui, minutes: u64, uses: u32) -> Result<(), Failure> {
-    let request = InviteHosts { minutes, uses };
+    if minutes > MAX_JOIN_MINUTES {
+        let text = format!("without --spot, --minutes is at most {MAX_JOIN_MINUTES}");
+        return Err(Failure::usage(text));
+    }
+    let request = InviteHosts {
+        minutes,
+        uses,
+        spot: false,
+    };
     let invitation = client.ask(&calls::invite_hosts(&request)).await?;
     explain_joining(ui);
+    ui.print_result(&invitation, || invitation.token.clone())
+}
+
+async fn invite_spot_hosts(client: &Client, ui: Ui, minutes: u64) -> Result<(), Failure> {
+    // A host before 0.6 ignores `spot`. It refuses a token without uses, and so gives no other.
+    let request = InviteHosts {
+        minutes,
+        uses: 0,
+        spot: true,
+    };
+    let invited = client.ask(&calls::invite_hosts(&request)).await;
+    let invitation = invited.map_err(|mut e| {
+        if e.cause == Cause::Kind(ErrorKind::Invalid) {
+            e.hints
+                .push("spot hosts need a cluster of release 0.6".into());
+        }
+        e
+    })?;
+    ui.note("on each spot host, set `spot` and `join` in /etc/tidepool/host.toml and restart it");
+    if let Some(serial) = invitation.serial.as_ref().and_then(|s| s.get(..8)) {
+        let serial = human::escape(serial);
+        ui.note(&format!(
+            "`tidepool certificate revoke {serial}` shuts out all hosts with this token"
+        ));
+    }
     ui.print_result(&invitation, || invitation.token.clone())
 }
 
@@ -317,7 +365,11 @@ async fn replace_host(client: &Client, ui: Ui, host: &str, minutes: u64) -> Resu
         tokio::time::sleep(LOSS_POLL).await;
     }
     let mut changed = set_state(client, ui, host, "removed").await?;
-    let request = InviteHosts { minutes, uses: 1 };
+    let request = InviteHosts {
+        minutes,
+        uses: 1,
+        spot: false,
+    };
     let token = match client.ask(&calls::invite_hosts(&request)).await {
         Err(e) if e.kind() == Some(ErrorKind::Denied) => {
             ui.note(

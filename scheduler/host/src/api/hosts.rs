@@ -57,7 +57,7 @@ async fn list_hosts(State(daemon): WithDaemon) -> Result<Json<Vec<HostInfo>>> {
 
 /// Makes a token with which hosts join the cluster.
 ///
-/// A host that joins gets a store node, and with it the authority's key.
+/// A host that joins gets a store node, and with it the authority's key. A spot host gets neither.
 #[utoipa::path(
     post, path = "/v1/hosts", tag = "hosts",
     request_body = InviteHosts, responses((status = 200, body = HostInvitation)),
@@ -71,7 +71,8 @@ async fn invite_hosts(
     let event = actor.did("host.invited", "made a token for new hosts");
     let event = event
         .with("uses", request.uses)
-        .with("minutes", request.minutes);
+        .with("minutes", request.minutes)
+        .with("spot", request.spot);
     daemon.host.events.record(event).await;
     Ok(Json(invitation))
 }

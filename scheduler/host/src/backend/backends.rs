@@ -104,9 +104,17 @@ impl Backends {
 
     /// Counts the processes of an instance, even a dead one, that were killed for lack of memory.
     pub(crate) fn count_oom_kills(&self, name: &SandboxName) -> u64 {
+        self.resources.count_oom_kills(name).unwrap_or_default() + self.count_inner_oom_kills(name)
+    }
+
+    /// Counts how often an instance has reached its own memory limit. `None` if that is unknown.
+    pub(crate) fn count_limit_hits(&self, name: &SandboxName) -> Option<u64> {
+        Some(self.resources.count_limit_hits(name)? + self.count_inner_oom_kills(name))
+    }
+
+    fn count_inner_oom_kills(&self, name: &SandboxName) -> u64 {
         let all = self.list().into_iter();
-        let inner: u64 = all.map(|backend| backend.count_inner_oom_kills(name)).sum();
-        self.resources.count_oom_kills(name).unwrap_or_default() + inner
+        all.map(|backend| backend.count_inner_oom_kills(name)).sum()
     }
 
     pub(crate) fn explain_end(&self, name: &SandboxName) -> EndCauses {

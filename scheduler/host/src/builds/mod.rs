@@ -234,7 +234,7 @@ pub(crate) async fn upload_context(
     archive: Body,
 ) -> Result<ImageInfo> {
     check_key(key)?;
-    let staged = host.images.local.stage_import()?;
+    let staged = host.images.local.stage_import().await?;
     let path = staged.path().join("context");
     let writing = "writing the context to disk";
     let mut file = tokio::fs::File::create(&path).await.context(writing)?;

@@ -1,13 +1,17 @@
 //! Leaving a machine that will be taken away: its sandboxes move to other hosts in time. `fleet.rs`
-//! drains the host and then calls this, through the API if another host leaves.
+//! drains the host and then calls this, through the API if another host leaves. A cordon and a
+//! cloud's notice call this too.
 
 use std::time::Duration;
 
 use tidepool_proto::api::{EvacuateHost, Evacuation};
+use tidepool_proto::hosts::HostState;
 use tokio::time::Instant;
 
 use crate::error::Result;
+use crate::events::NewEvent;
 use crate::host::Host;
+use crate::membership::Membership;
 
 /// This long before the deadline, moves stop waiting for interactive commands, agents and
 /// prefetches. They get at least half the time.
@@ -22,14 +26,41 @@ pub(crate) async fn leave_machine(host: &Host, request: &EvacuateHost) -> Result
     hurry_drain(host, request).await
 }
 
+/// As [`leave_machine`], but goes on until it is dropped, also after its `time`.
+pub(crate) async fn keep_leaving(host: &Host, membership: &Membership, time: Duration) {
+    let _evacuation = membership.moves.begin_evacuation();
+    let _announced = membership.last_call.announce(choose_last_call(time));
+    loop {
+        if !host.sandboxes.list_living().is_empty() {
+            membership.request_renewal();
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+fn choose_last_call(time: Duration) -> Instant {
+    Instant::now() + (time - LAST_CALL.min(time / 2))
+}
+
+/// Drains this host, or makes it active again, and tells the `cause` in an event.
+pub(crate) async fn change_own_state(host: &Host, state: HostState, cause: &str) -> Result<()> {
+    let membership = host.require_membership()?;
+    host.store.client.change_host(membership.id, state).await?;
+    membership.request_renewal();
+    let name = host.config.choose_host_name();
+    let message = format!("host {name} is now {}: {cause}", state.name());
+    let event = NewEvent::new("host.changed", message);
+    host.events.note(event.with("state", state.name()));
+    Ok(())
+}
+
 /// Waits until the sandboxes of this draining host have left, or until the deadline.
 /// `departure.rs` moves them, and cuts interactive commands off at the last call.
 pub(crate) async fn hurry_drain(host: &Host, request: &EvacuateHost) -> Result<Evacuation> {
     let membership = host.require_membership()?;
     let time = Duration::from_millis(request.deadline_ms).min(MAX_DEADLINE);
     let end = Instant::now() + time;
-    let last_call = end - LAST_CALL.min(time / 2);
-    let _announced = membership.last_call.announce(last_call);
+    let _announced = membership.last_call.announce(choose_last_call(time));
     let here = || {
         let here = host.sandboxes.list_living().into_iter();
         here.map(|s| s.record.name.clone()).collect::<Vec<_>>()

@@ -11,8 +11,10 @@ use tidepool_proto::api::{
 };
 use tidepool_proto::hosts::{AssignmentInfo, Host as HostRecord, HostState, Hosts};
 use tidepool_proto::{ErrorKind, HostId};
+use tidepool_startup::address::Address;
 use tidepool_store_client::Client;
 use tidepool_store_client::host_tls::notice_lost_machine;
+use tidepool_store_node::Token;
 use tokio::net::TcpStream;
 
 use crate::cluster::evacuation::leave_machine;
@@ -23,6 +25,7 @@ use crate::host::Host;
 use crate::host::listing::list_living_everywhere;
 use crate::membership::Membership;
 use crate::membership::invitation::Invitation;
+use crate::membership::spot_token::SpotToken;
 
 /// The time between two looks at a sandbox that moves.
 const MOVE_POLL: Duration = Duration::from_millis(50);
@@ -46,7 +49,9 @@ impl Fleet<'_> {
         let describe = |host: HostRecord| {
             let profile = host.profile.unwrap_or_default();
             let memory = (loads.iter().find(|load| load.host == host.id)).map(|load| {
-                HostMemory::new(load.used_bytes, profile.memory_bytes, load.waiting.into())
+                let used = load.used_bytes.saturating_sub(load.foreign_bytes);
+                let share = profile.memory_bytes.saturating_sub(load.foreign_bytes);
+                HostMemory::new(used, share, load.waiting.into())
             });
             let is_there = |sandbox: &&SandboxInfo| {
                 host.state != HostState::Removed.code() && sandbox.host.as_ref() == Some(&host.name)
@@ -73,7 +78,11 @@ impl Fleet<'_> {
 
     /// Makes a token with which hosts join this one's cluster.
     pub(crate) async fn invite_hosts(&self, request: &InviteHosts) -> Result<HostInvitation> {
-        let lifetime = Duration::from_secs(request.minutes.saturating_mul(60)).min(MAX_LIFETIME);
+        let lifetime = Duration::from_secs(request.minutes.saturating_mul(60));
+        if request.spot {
+            return self.invite_spot_hosts(lifetime, request.uses).await;
+        }
+        let lifetime = lifetime.min(MAX_LIFETIME);
         if lifetime.is_zero() || request.uses == 0 {
             return Err(HostError::invalid(
                 "an invitation needs a lifetime and uses",
@@ -88,6 +97,38 @@ impl Fleet<'_> {
         };
         Ok(HostInvitation {
             token: invitation.encode(),
+            serial: None,
+        })
+    }
+
+    async fn invite_spot_hosts(&self, lifetime: Duration, uses: u32) -> Result<HostInvitation> {
+        if uses != 0 {
+            let text = "any number of spot hosts may use their token, so `uses` must be 0";
+            return Err(HostError::invalid(text));
+        }
+        let domain = &self.host.store.domain;
+        let issued = self.operator.issue_host_token(lifetime, domain).await;
+        let issued = issued.map_err(|e| match e.kind() {
+            ErrorKind::Invalid if !lifetime.is_zero() => HostError::conflict(
+                "a store node is of a release without spot hosts; upgrade all nodes first",
+            ),
+            _ => e.into(),
+        })?;
+        let Token { identity, addrs } = Token::decode(&issued).map_err(HostError::caused_by)?;
+        // Names outlast the replacement of the store's machines, and addresses may not.
+        let mut store = self.host.config.store.clone();
+        let is_named = store.iter().any(|own| matches!(own, Address::Name { .. }));
+        if !is_named {
+            store = addrs.into_iter().map(Address::Ip).collect();
+        }
+        let token = SpotToken {
+            identity,
+            domain_key: *self.host.store.key.as_bytes(),
+            store,
+        };
+        Ok(HostInvitation {
+            token: token.encode(),
+            serial: Some(token.read_facts()?.serial.to_string()),
         })
     }
 

@@ -44,6 +44,8 @@ pub(crate) struct Search<'a> {
     target: Option<Placement>,
     /// A further host would do no better than that of the last try.
     is_exhausted: bool,
+    /// The store did not name a host for the last try.
+    lacks_advice: bool,
     began: Instant,
     /// How long the request waits for memory.
     patience: Duration,
@@ -66,6 +68,7 @@ impl<'a> Search<'a> {
             way,
             target: None,
             is_exhausted: false,
+            lacks_advice: false,
             began: Instant::now(),
             patience: Duration::ZERO,
             wait: None,
@@ -176,6 +179,9 @@ impl<'a> Search<'a> {
         let asked = self.host.config.choose_host_name();
         match (&self.way, &self.target) {
             (Way::Named(_), _) => "created here, as the request named this host".into(),
+            _ if self.lacks_advice => {
+                "created here, on the host that was asked, as the store named no host".into()
+            }
             (_, None) => "created here, on the host that was asked".into(),
             (_, Some(_)) => format!("created here, as this host fit better than {asked}"),
         }
@@ -194,6 +200,7 @@ impl<'a> Search<'a> {
             }
             _ => true,
         };
+        self.lacks_advice = matches!(self.way, Way::Advised(_)) && chosen.is_none();
         self.target = chosen.filter(|chosen| chosen.host != self.host.encode_id());
         self.target.clone()
     }

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_proto::TreeId;
+
 use crate::host::Host;
 
 const RESUME_PAUSE: Duration = Duration::from_secs(1);
@@ -38,17 +40,11 @@ pub(super) async fn keep_removing_layers(host: Arc<Host>) {
 /// Evicts unused images as long as the daemon lives. It must know its running sandboxes by then.
 pub(super) async fn keep_evicting_images(host: Arc<Host>) {
     let keep: Duration = *host.config.keep_images;
-    let list_in_use = || {
-        // In doubt, every sandbox counts as being here.
-        let on_disk = host.sandboxes.list_on_disk();
-        let on_disk = on_disk.unwrap_or_else(|_| host.sandboxes.list());
-        let here = on_disk.into_iter().chain(host.sandboxes.list_living());
-        let mut in_use = BTreeSet::new();
-        for sandbox in here {
-            in_use.extend(sandbox.record.list_images().iter().map(|(_, image)| *image));
-        }
-        in_use
-    };
+    let owner = Arc::downgrade(&host);
+    let list_in_use = move || owner.upgrade().map(|host| list_images_in_use(&host));
+    (host.images.local)
+        .allow_evictions(Box::new(list_in_use))
+        .await;
     loop {
         tokio::time::sleep(keep.clamp(SHORTEST_EVICTION_PAUSE, LONGEST_EVICTION_PAUSE)).await;
         let is_short = host.disks.space.is_short().unwrap_or(false);
@@ -57,8 +53,20 @@ pub(super) async fn keep_evicting_images(host: Arc<Host>) {
         } else {
             keep
         };
-        if let Err(e) = host.images.local.evict_unused(keep, list_in_use).await {
+        if let Err(e) = host.images.local.evict_unused(keep).await {
             tracing::warn!(error = %e, "cannot evict an unused image");
         }
+        host.images.local.make_room().await;
     }
+}
+
+fn list_images_in_use(host: &Host) -> BTreeSet<TreeId> {
+    // In doubt, every sandbox counts as being here.
+    let on_disk = host.sandboxes.list_on_disk();
+    let on_disk = on_disk.unwrap_or_else(|_| host.sandboxes.list());
+    let mut in_use = BTreeSet::new();
+    for sandbox in on_disk.into_iter().chain(host.sandboxes.list_living()) {
+        in_use.extend(sandbox.record.list_images().iter().map(|(_, image)| *image));
+    }
+    in_use
 }

@@ -10,6 +10,7 @@ mod imported_key;
 mod own_conditions;
 mod pressure;
 mod renewal;
+mod spot;
 pub mod startup;
 pub mod stop;
 mod store_connection;

@@ -20,6 +20,8 @@ use crate::events::webhook::Webhook;
 use crate::host::Host;
 use crate::kubernetes::KubernetesNode;
 use crate::membership::certificate::HostCertificate;
+use crate::membership::spot_token::SpotToken;
+use crate::notices::NoticeWatch;
 
 /// A response without a checkpoint is a condition for so long.
 const UNPROTECTED_MEMORY: Duration = Duration::from_secs(600);
@@ -32,6 +34,7 @@ pub(super) struct OwnConditions {
     /// The defects of this machine that the start found.
     pub(super) defects: Vec<String>,
     pub(super) kubernetes: Option<Arc<KubernetesNode>>,
+    pub(super) notices: Option<Arc<NoticeWatch>>,
     /// For each sandbox with unprotected responses: their number, and when it was first seen.
     pub(super) unprotected: Mutex<BTreeMap<SandboxId, (u64, Instant)>>,
 }
@@ -68,6 +71,11 @@ impl OwnConditions {
             let message =
                 format!("host {name} cannot follow its node, so a drain may miss it: {why}");
             let remedy = "check the API server of Kubernetes, and the pod's service account";
+            conditions.push(ConditionKind::HostDegraded.raise(name, message, remedy));
+        }
+        if let Some(why) = self.notices.as_ref().and_then(|w| w.describe_failure()) {
+            let message = format!("host {name} would miss a notice of its cloud: {why}");
+            let remedy = "check that `spot` names this machine's cloud, and its metadata service";
             conditions.push(ConditionKind::HostDegraded.raise(name, message, remedy));
         }
         for problem in host.backends.resources.list_network_problems() {
@@ -170,6 +178,13 @@ impl OwnConditions {
     fn describe_certificate(&self, name: &str) -> Option<Condition> {
         let validity = self.certificate.get().validity;
         let end = format_time(validity.expires_ms);
+        if (self.host.config.join.as_deref()).is_some_and(SpotToken::has_prefix) {
+            // Until the end, the store warns once for all hosts with this token.
+            let message = format!("the token of the spot host {name} expired at {end}");
+            let remedy = "give it a token of `host invite --spot`, and restart its daemon";
+            let condition = ConditionKind::CertificateExpiring.raise(name, message, remedy);
+            return (validity.expires_ms <= now_ms()).then_some(condition);
+        }
         let message = match self.certificate.failure() {
             Some(why) => format!(
                 "the renewal of the certificate of host {name}, which is valid until {end}, \

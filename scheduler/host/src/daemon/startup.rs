@@ -21,6 +21,7 @@ use super::health::{HealthMonitor, choose_host_id};
 use super::images::resume_images;
 use super::imported_key::adopt_imported_key;
 use super::own_conditions::OwnConditions;
+use super::spot::{complete_config, read_spot_token};
 use super::store_connection::StoreConnection;
 use super::succession::Succession;
 use super::upgrade::upgrade_state;
@@ -59,6 +60,7 @@ use crate::membership::revocations::Revocations;
 use crate::membership::tls::{Admission, MAX_STRANGERS, TlsListener};
 use crate::membership::{self, Member, Membership};
 use crate::models::ModelAccess;
+use crate::notices::NoticeWatch;
 use crate::operations::deaths::handle_deaths;
 use crate::operations::reboot::bring_back_sandboxes;
 use crate::operations::recovery::{recover_sandboxes, remove_unknown_sandboxes};
@@ -101,13 +103,15 @@ pub(super) struct Machinery {
 
 /// As [`start_daemon`], with the back ends that `open` makes. It may add warnings.
 pub(super) async fn start_daemon_on(
-    config: Config,
+    mut config: Config,
     open: impl AsyncFnOnce(&Foundation, &mut Vec<String>) -> Result<Machinery>,
 ) -> Result<(Arc<Daemon>, Option<TlsListener>)> {
     let domain: DomainId = config
         .domain
         .parse()
         .map_err(|e| HostError::invalid(format!("--domain: {e}")))?;
+    let spot_token = read_spot_token(&config)?;
+    complete_config(&mut config, spot_token.as_ref()).await?;
     let outbound = prepare_outbound(&config)?;
     let webhooks = Webhook::prepare_all(&config.webhooks, &outbound)?;
     // First, since a missing setting may be the cause of any later error.
@@ -119,7 +123,8 @@ pub(super) async fn start_daemon_on(
     let mut warnings: Vec<String> = state.note.iter().cloned().collect();
     let listener = config.listen.map(membership::listen).transpose()?;
     let succession = Succession::begin(state.root(), cgroup_parent(&state), listener.is_some())?;
-    let (store, key) = StoreConnection::open(&config, &domain, &state, listener.as_ref()).await?;
+    let opened = StoreConnection::open(&config, &domain, &state, listener.as_ref(), spot_token);
+    let (store, key) = opened.await?;
     succession.announce_start(state.root(), &store.client);
 
     let key = adopt_imported_key(&state, &store.client, &domain, key, &mut warnings).await?;
@@ -161,6 +166,7 @@ pub(super) async fn start_daemon_on(
     let kubernetes = KubernetesNode::start(&host)?;
     let own = OwnConditions {
         kubernetes: kubernetes.clone(),
+        notices: NoticeWatch::start(&host)?,
         host: host.clone(),
         backups: backups.clone(),
         certificate: store.certificate,
@@ -186,6 +192,7 @@ pub(super) async fn start_daemon_on(
 pub async fn check_host(config: &Config) -> Result<()> {
     let mut warnings = [check_settings(&config.state_dir), check_binaries()].concat();
     warnings.extend(check_options(config));
+    warnings.extend(read_spot_token(config).err().map(|e| e.message));
     warnings.extend(prepare_outbound(config).err().map(|e| e.message));
     if !config.isolation.is_container()
         && let Err(why) = VmSetup::find(config).await
@@ -358,12 +365,7 @@ fn open_membership(
         compat: &context.compat,
         features: context.list_features(),
         memory_bytes: context.limits.usable_memory_bytes,
-        // A lost store node needs an operator, and the record of its host names it.
-        forget_after_s: if context.config.store.is_empty() {
-            0
-        } else {
-            context.config.forget_after
-        },
+        forget_after_s: context.config.choose_forget_after(),
         certificate,
     };
     Membership::open(context.state.root(), guard, member)

@@ -19,6 +19,7 @@ use crate::config::Config;
 use crate::error::{HostError, Result};
 use crate::membership::certificate::HostCertificate;
 use crate::membership::invitation::Invitation;
+use crate::membership::spot_token::SpotToken;
 use crate::state::affiliation::{STORE_FILE, check_store};
 use crate::state::domain_key;
 use crate::state::limits::{Limits, Machine};
@@ -45,6 +46,7 @@ impl StoreConnection {
         domain: &DomainId,
         state: &StateDir,
         listener: Option<&TcpListener>,
+        spot_token: Option<SpotToken>,
     ) -> Result<(Self, DomainKey)> {
         // The same port as the API, by UDP.
         let shared = listener.and_then(|listener| listener.local_addr().ok());
@@ -53,6 +55,9 @@ impl StoreConnection {
             return Err(HostError::invalid(
                 "--retention is for an embedded store; with --store, give it to tidepool-store",
             ));
+        }
+        if let Some(token) = spot_token {
+            return Self::open_with_token(config, domain, state, token).await;
         }
         let separate = match (&config.store_secret, &config.store_identity) {
             _ if config.store.is_empty() => None,
@@ -87,6 +92,28 @@ impl StoreConnection {
         }
         store.wait_for_majority().await?;
         Ok((store, domain_key::load_or_create(&key_file)?))
+    }
+
+    /// Connects a spot host to its store. Nothing renews the certificate of its token.
+    async fn open_with_token(
+        config: &Config,
+        domain: &DomainId,
+        state: &StateDir,
+        token: SpotToken,
+    ) -> Result<(Self, DomainKey)> {
+        check_certificate(&token.identity, domain)?;
+        let client = connect_by_names(&config.store, &token.identity).await?;
+        leave_for_separate_store(config, state, &client).await?;
+        let key_file = state.root().join(KEY_FILE);
+        domain_key::keep(&token.domain_key, "the key in the token", &key_file)?;
+        let store = Self {
+            certificate: HostCertificate::new(token.identity)?,
+            client,
+            operator: None,
+            node: None,
+        };
+        store.wait_for_majority().await?;
+        Ok((store, DomainKey::new(token.domain_key)))
     }
 
     /// Connects to the store of the options with the certificate in `dir`.

@@ -316,6 +316,7 @@ impl Launcher {
             jobs: OpenJobs::default(),
             are_jobs_unlisted: false,
             seen_shortages: self.context.room.count_shortages(),
+            seen_limit_hits: 0,
             _pause_mark: None,
             init: find_member(&*instance, None).init.clone(),
             instance,

@@ -19,8 +19,9 @@ use crate::host::Host;
 use crate::membership::Membership;
 use crate::sandbox::Sandbox;
 
-/// After this time, a request does without the store's advice.
-const ADVICE_TIME: Duration = Duration::from_secs(2);
+/// After this time, a request does without the store's advice. It outlasts an election, during
+/// which no sandbox could start anyway.
+const ADVICE_TIME: Duration = Duration::from_secs(10);
 /// An agent that has asked its model within this time is at work.
 const WORK_TIME: Duration = Duration::from_secs(10);
 /// A sandbox that has arrived within this time is among the last to move again.
@@ -28,12 +29,7 @@ const REST_MS: u64 = 5 * 60 * 1000;
 
 impl Host {
     pub(crate) fn describe_memory(&self) -> HostMemory {
-        self.room.measure();
-        HostMemory::new(
-            self.room.count_used(),
-            self.room.total_bytes,
-            self.count_waiting() as u64,
-        )
+        self.room.describe(self.count_waiting() as u64)
     }
 
     /// Counts the sandboxes and the creations that wait for memory.

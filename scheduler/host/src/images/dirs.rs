@@ -26,6 +26,9 @@ const IMPORT_PREFIX: &str = "import-";
 const FETCH_PREFIX: &str = "fetch-";
 /// The file with the id of the boot that made an image, or that last checked the pool.
 const BOOT: &str = "boot";
+/// A further image finds this part of the file system free, or at least so many bytes.
+const FREE_PART: u64 = 3;
+const MAX_FREE_BYTES: u64 = 32 << 30;
 
 /// The ways to keep an image on a host, the best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -170,6 +173,14 @@ impl ImageDirs {
             tracing::warn!(error = %e, "cannot prepare the pool of image contents");
         }
         Ok(dirs)
+    }
+
+    /// Returns whether a further image may not fit into the file system of images.
+    pub(crate) fn is_crowded(&self) -> bool {
+        rustix::fs::statvfs(&self.images).is_ok_and(|disk| {
+            let wanted = (disk.f_blocks * disk.f_frsize / FREE_PART).min(MAX_FREE_BYTES);
+            disk.f_bavail * disk.f_frsize < wanted || disk.f_favail < disk.f_files / FREE_PART
+        })
     }
 
     fn is_of_this_boot(&self, dir: &Path) -> bool {

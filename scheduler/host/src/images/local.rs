@@ -37,9 +37,24 @@ const REQUEST_WAIT: Duration = Duration::from_secs(60);
 /// How long an unused image that never becomes complete keeps its hook, its device and its tree.
 const KEEP_OPEN: Duration = Duration::from_secs(60);
 
+/// Images make room in this order: those that nothing has used for so long.
+const EVICTION_AGES: [Duration; 4] = [
+    Duration::from_secs(3600),
+    Duration::from_secs(300),
+    Duration::from_secs(30),
+    Duration::ZERO,
+];
+
+/// Lists the images of the sandboxes on this host. Returns `None` if the host has ended.
+pub(crate) type ListInUse = Box<dyn Fn() -> Option<BTreeSet<TreeId>> + Send + Sync>;
+
 /// The images on this host.
 pub(crate) struct LocalImages {
     builder: ImageBuilder,
+    /// The images have a file system of their own, which only evictions can relieve.
+    has_own_volume: bool,
+    /// Empty until the daemon knows its sandboxes. Locked during an eviction.
+    list_in_use: tokio::sync::Mutex<Option<ListInUse>>,
     /// Contents are fetched only when a program opens them.
     is_on_demand: bool,
     slots: Mutex<HashMap<TreeId, Arc<Slot>>>,
@@ -77,7 +92,13 @@ impl Drop for ImageInUse {
 }
 
 impl LocalImages {
-    pub(crate) fn new(store: Store, dirs: ImageDirs, form: ImageForm, fetch: ImageFetch) -> Self {
+    pub(crate) fn new(
+        store: Store,
+        dirs: ImageDirs,
+        form: ImageForm,
+        fetch: ImageFetch,
+        has_own_volume: bool,
+    ) -> Self {
         let mut keys = ImageKeys::default();
         for (tree, _) in dirs.list().unwrap_or_default() {
             keys.insert(derive_image_key(tree));
@@ -85,6 +106,8 @@ impl LocalImages {
         Self {
             is_on_demand: fetch == ImageFetch::Used && form == ImageForm::Lazy,
             builder: ImageBuilder { store, dirs, form },
+            has_own_volume,
+            list_in_use: tokio::sync::Mutex::default(),
             slots: Mutex::default(),
             keys: Mutex::new(keys),
         }
@@ -99,7 +122,8 @@ impl LocalImages {
         self.builder.form
     }
 
-    pub(crate) fn stage_import(&self) -> Result<StagingDir> {
+    pub(crate) async fn stage_import(&self) -> Result<StagingDir> {
+        self.make_room().await;
         self.builder.dirs.stage_import()
     }
 
@@ -121,6 +145,7 @@ impl LocalImages {
             Some(image) => image,
             closed => {
                 report.progress("fetching the image", 0, None);
+                Box::pin(self.make_room()).await;
                 let key = derive_image_key(tree);
                 self.keys.lock().insert(key);
                 let opened = self.open_dir(tree, self.form(), &slot).await;
@@ -256,15 +281,31 @@ impl LocalImages {
         }
     }
 
+    /// Lets evictions begin.
+    pub(crate) async fn allow_evictions(&self, list_in_use: ListInUse) {
+        *self.list_in_use.lock().await = Some(list_in_use);
+    }
+
+    /// Evicts unused images, the oldest first, while the images' own file system is crowded.
+    pub(crate) async fn make_room(&self) {
+        for age in EVICTION_AGES {
+            if !self.has_own_volume || !self.builder.dirs.is_crowded() {
+                return;
+            }
+            if let Err(e) = self.evict_unused(age).await {
+                tracing::warn!(error = %e, "cannot evict an unused image");
+            }
+        }
+    }
+
     /// Removes the images that nothing has used for `keep`, and closes incomplete ones sooner.
-    /// `list_in_use` names the images of the sandboxes on this host.
-    pub(crate) async fn evict_unused(
-        &self,
-        keep: Duration,
-        list_in_use: impl FnOnce() -> BTreeSet<TreeId>,
-    ) -> Result<()> {
+    pub(crate) async fn evict_unused(&self, keep: Duration) -> Result<()> {
+        let list_in_use = self.list_in_use.lock().await;
         // A sandbox that the list misses has held its image since this moment or later.
-        let (listed_at, in_use) = (Instant::now(), list_in_use());
+        let listed_at = Instant::now();
+        let Some(in_use) = list_in_use.as_ref().and_then(|list| list()) else {
+            return Ok(());
+        };
         let mut has_evicted = false;
         for (tree, dir) in self.builder.dirs.list()? {
             let slot = self.find_slot(tree);

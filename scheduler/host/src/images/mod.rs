@@ -204,7 +204,7 @@ impl Images {
         content: Body,
     ) -> Result<ReceivedArchive> {
         let name = normalize_name(name)?;
-        let dir = self.local.stage_import()?;
+        let dir = self.local.stage_import().await?;
         let path = dir.path().join("archive");
         let keeping = "keeping the archive on the host";
         let mut file = tokio::fs::File::create(&path).await.context(keeping)?;
@@ -259,7 +259,7 @@ impl Images {
         report: Reporter,
     ) -> Result<ImageInfo> {
         let _importing = self.importing.lock().await;
-        let staged = self.local.stage_import()?;
+        let staged = self.local.stage_import().await?;
         let upload = self.store.upload(None, Priority::new(Urgency::Bulk));
         let imported = self.unpack_image(&request, &staged, &upload, report).await;
         // If the upload failed, that is why unpacking failed too.
@@ -330,7 +330,7 @@ impl Images {
 
     /// Writes the files of an image into a temporary directory, and returns that with their root.
     pub(crate) async fn unpack_temporarily(&self, tree: TreeId) -> Result<(StagingDir, PathBuf)> {
-        let staged = self.local.stage_import()?;
+        let staged = self.local.stage_import().await?;
         let root = staged.path().join("rootfs");
         let restored = self.store.restore_tree(tree, &root, TreeKind::Image);
         restored.await.context("fetching the image")?;

@@ -31,7 +31,7 @@ pub(crate) fn open_images(
         cache: None,
         ..store.clone()
     };
-    let local = LocalImages::new(uncached, dirs, form, fetch);
+    let local = LocalImages::new(uncached, dirs, form, fetch, state.has_image_volume);
     let downloads = state.root().join("downloads");
     Ok(Images::new(
         store.clone(),

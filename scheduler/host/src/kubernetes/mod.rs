@@ -16,9 +16,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::anchor::Anchor;
 use self::api_server::ApiServer;
-use crate::cluster::evacuation::hurry_drain;
+use crate::cluster::evacuation::{change_own_state, hurry_drain};
 use crate::error::{Context, Result};
-use crate::events::NewEvent;
 use crate::host::Host;
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -114,30 +113,16 @@ impl KubernetesNode {
         if !is_cordoned(&self.read_node().await?) {
             *evacuation = None;
             if marker.exists() {
-                self.change_state(HostState::Active, "no longer cordoned")
-                    .await?;
+                let cause = "its node is no longer cordoned";
+                change_own_state(&self.host, HostState::Active, cause).await?;
                 std::fs::remove_file(&marker).context("removing the note of a cordon")?;
             }
         } else if evacuation.is_none() {
             std::fs::write(&marker, "").context("noting a cordon")?;
-            self.change_state(HostState::Draining, "cordoned").await?;
+            change_own_state(&self.host, HostState::Draining, "its node is cordoned").await?;
             let task = tasks::spawn(keep_evacuating(self.host.clone()));
             *evacuation = Some(AbortOnDropHandle::new(task));
         }
-        Ok(())
-    }
-
-    async fn change_state(&self, state: HostState, cause: &str) -> Result<()> {
-        let id = self.host.require_membership()?.id;
-        self.host.store.client.change_host(id, state).await?;
-        let message = format!(
-            "host {} is now {}: its node is {cause}",
-            self.name,
-            state.name()
-        );
-        self.host
-            .events
-            .note(NewEvent::new("host.changed", message).with("state", state.name()));
         Ok(())
     }
 }

@@ -16,6 +16,7 @@ pub(crate) mod pass;
 pub(crate) mod peers;
 pub(crate) mod pollers;
 pub mod revocations;
+pub(crate) mod spot_token;
 pub mod tls;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -197,6 +197,8 @@ pub struct RunningSandbox {
     pub(crate) local: LocalRecord,
     /// The number of the host's shortages of memory at its last turn.
     pub(crate) seen_shortages: u64,
+    /// How often it had reached its own memory limit when its last killed process was noted.
+    pub(crate) seen_limit_hits: u64,
     pub(crate) _pause_mark: Option<PauseMark>,
     pub(crate) capturer: Box<dyn Capturer>,
 }

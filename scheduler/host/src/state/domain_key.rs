@@ -52,14 +52,18 @@ pub(crate) fn install(given: &Path, path: &Path) -> Result<()> {
             given.display()
         )));
     }
+    keep(&key, &given.display().to_string(), path)
+}
+
+/// Writes a key to `path`, unless it is there. `origin` names the key in an error.
+pub(crate) fn keep(key: &[u8], origin: &str, path: &Path) -> Result<()> {
     if !path.exists() {
-        return write_synced(path, &key, 0o600);
+        return write_synced(path, key, 0o600);
     }
-    if load_or_create(path)?.as_bytes()[..] != key {
+    if load_or_create(path)?.as_bytes()[..] != *key {
         return Err(HostError::conflict(format!(
-            "{} differs from {}, with which this host has sealed its data; give that key, or use \
-             another state directory",
-            given.display(),
+            "{origin} differs from {}, with which this host has sealed its data; give that key, or \
+             use another state directory",
             path.display()
         )));
     }

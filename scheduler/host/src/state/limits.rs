@@ -14,6 +14,8 @@ use crate::state::pod::is_in_pod;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
+/// The default memory limit of a sandbox on a large machine.
+const LARGEST_SHARE: u64 = 16 * GIB;
 /// By default, a kubelet evicts pods while less of the disk with its images is free.
 const KUBELET_PERCENT: u64 = 15;
 
@@ -75,10 +77,13 @@ impl Limits {
     /// Takes each limit from the options, or else as a fraction of the machine's resources.
     pub fn choose(options: &LimitOptions, machine: Machine, has_own_store: bool) -> Self {
         let memory = machine.memory_bytes;
-        // A quarter of the memory for large dumps, and a sixteenth for small dumps.
-        let dump_bytes = options.dump_memory.unwrap_or(memory / 16 * 5);
         let disk = machine.disk_bytes;
-        let share = (memory / 4).clamp((2 * GIB).min(memory / 2), 16 * GIB);
+        let share = (memory / 4).clamp((2 * GIB).min(memory / 2), LARGEST_SHARE);
+        // Large dumps get a quarter of the memory, but at most two default limits. Small dumps get
+        // a quarter of that again.
+        let largest = options.sandbox_memory.unwrap_or(0).max(LARGEST_SHARE);
+        let for_large = (memory / 4).min(largest.saturating_mul(2));
+        let dump_bytes = options.dump_memory.unwrap_or(for_large / 4 * 5);
         // The rest is for the daemon, the store and the host's own programs.
         let usable = options.total_memory.unwrap_or(
             (memory - memory / 8)
@@ -167,6 +172,27 @@ mod tests {
             let disk = limits.disk_bytes + limits.kept_disk_bytes;
             assert!(disk <= machine.disk_bytes / 2, "{limits:?}");
         }
+    }
+
+    #[test]
+    fn reserve_for_dumps_stops_growing_at_two_dumps_of_the_default_limit() {
+        let choose = |gib: u64, sandbox_memory| {
+            let options = LimitOptions {
+                sandbox_memory,
+                ..LimitOptions::default()
+            };
+            let machine = Machine {
+                memory_bytes: gib * GIB,
+                ..LARGE
+            };
+            let limits = Limits::choose(&options, machine, false);
+            [limits.dump_bytes / GIB, limits.usable_memory_bytes / GIB]
+        };
+        assert_eq!(choose(64, None), [20, 36]);
+        assert_eq!(choose(256, None), [40, 184]);
+        assert_eq!(choose(1024, None), [40, 856]);
+        assert_eq!(choose(1024, Some(GIB)), [40, 856]);
+        assert_eq!(choose(1024, Some(64 * GIB)), [160, 736]);
     }
 
     #[test]

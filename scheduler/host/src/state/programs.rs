@@ -1,4 +1,4 @@
-//! Runs `mkfs.ext4` and `mount` for `state_dir.rs`.
+//! Runs the programs that make, mount and grow an ext4 for `image_volume.rs`.
 
 use std::process::Command;
 

@@ -7,12 +7,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tidepool_proto::api::HostMemory;
 use tidepool_proto::placement::{Demand, HostLoad, MAX_TICKETS, START_BYTES, derive_ticket};
 use tidepool_proto::{ErrorReason, SandboxId};
 use tidepool_runtime::TotalMemory;
 use tokio::sync::Notify;
 
 use crate::error::{Context, HostError, Result};
+use crate::state::machine_memory::MachineMemory;
 use crate::state::waiting_line::WaitingLine;
 
 /// The time between two readings of the used memory, below and above half of the total.
@@ -38,6 +40,8 @@ pub(crate) struct Room {
     measured: AtomicU64,
     /// The part of that memory which ready instances hold, and give up for any sandbox.
     ready: AtomicU64,
+    /// The part of `total_bytes` that other software on the machine has taken.
+    foreign: AtomicU64,
     is_busy: AtomicBool,
     debts: Mutex<Debts>,
     harmed: Mutex<Harmed>,
@@ -100,6 +104,7 @@ impl Room {
             measured: memory.read_used().into(),
             memory,
             ready: AtomicU64::new(0),
+            foreign: AtomicU64::new(0),
             is_busy: AtomicBool::new(false),
             debts: Mutex::default(),
             harmed: Mutex::default(),
@@ -135,6 +140,9 @@ impl Room {
     pub(crate) fn measure(&self) -> u64 {
         let used = self.memory.read_used();
         self.measured.store(used, Relaxed);
+        let machine = MachineMemory::read();
+        let foreign = machine.map_or(0, |machine| machine.count_foreign(self.total_bytes, used));
+        self.foreign.store(foreign, Relaxed);
         used
     }
 
@@ -180,9 +188,20 @@ impl Room {
         });
     }
 
-    /// Returns the memory that is used or promised.
+    /// Returns the memory that is used or promised, or that other software has taken.
     pub(crate) fn count_used(&self) -> u64 {
-        self.measured.load(Relaxed) + self.debts.lock().count_owed()
+        self.last_used() + self.count_foreign() + self.debts.lock().count_owed()
+    }
+
+    fn count_foreign(&self) -> u64 {
+        self.foreign.load(Relaxed)
+    }
+
+    /// Describes the memory for people. So many sandboxes and creations are `waiting`.
+    pub(crate) fn describe(&self, waiting: u64) -> HostMemory {
+        let used = self.measure() + self.debts.lock().count_owed();
+        let share = self.total_bytes.saturating_sub(self.count_foreign());
+        HostMemory::new(used, share, waiting)
     }
 
     /// Measures a frozen instance, whose memory is to keep no sandbox away.
@@ -241,7 +260,7 @@ impl Room {
         }
         self.note_ticket(demand.ticket);
         let mut debts = self.debts.lock();
-        let used = self.count_needed() + debts.count_owed();
+        let used = self.count_needed() + self.count_foreign() + debts.count_owed();
         if !self.fits_beside(demand, used) {
             return Err(self.describe_refusal(demand));
         }
@@ -264,9 +283,13 @@ impl Room {
     }
 
     pub(crate) fn describe_refusal(&self, demand: &Demand) -> HostError {
+        let others = match self.count_foreign() >> 20 {
+            0 => String::new(),
+            mib => format!(", of which other software on the machine has taken {mib} MiB"),
+        };
         let text = format!(
-            "no room for {} MiB: the sandboxes of the host have filled its {} MiB of memory; \
-             repeat the request later, stop sandboxes, or add a host",
+            "no room for {} MiB: the sandboxes of the host have filled its {} MiB of \
+             memory{others}; repeat the request later, stop sandboxes, or add a host",
             demand.memory_bytes.div_ceil(1 << 20),
             self.total_bytes >> 20
         );
@@ -302,8 +325,10 @@ impl Room {
         let starting = || (debts.by_serial.values()).filter(|debt| debt.started.is_none());
         let new = starting().filter(|debt| debt.restored.is_none());
         let unassigned = new.filter(|debt| !debt.created.is_some_and(&is_assigned));
+        let foreign_bytes = self.count_foreign();
         HostLoad {
-            used_bytes: self.count_needed() + debts.count_owed(),
+            used_bytes: self.count_needed() + foreign_bytes + debts.count_owed(),
+            foreign_bytes,
             sandboxes: unassigned.count() as u32,
             starts: starting().filter(|debt| debt.restored.is_some()).count() as u32,
             is_busy: self.is_busy.load(Relaxed),

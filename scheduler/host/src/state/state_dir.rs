@@ -1,25 +1,23 @@
 //! The state directory, which one daemon locks. `daemon/startup.rs` opens it.
 //!
-//! Sandbox images need id-mapped mounts. If the directory is not on ext4, they lie in an ext4 in
-//! the file `fs.img`. Its mount at `fs` outlives the daemon, since running sandboxes need it.
+//! Sandbox images need id-mapped mounts. If the directory is not on ext4, they lie in an
+//! [`ImageVolume`].
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, statfs};
+use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
 
 use crate::error::{Context, HostError, Result};
+use crate::state::image_volume::{ImageVolume, is_ext4};
 use crate::state::layout;
 use crate::state::limits::read_available_bytes;
-use crate::state::programs::run_program;
 
 /// How long a starting daemon waits for the lock, and the pause between its attempts.
 const LOCK_TIME: Duration = Duration::from_secs(5);
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
-const EXT4_MAGIC: u64 = 0xef53;
 /// Space kept aside, so that a daemon can start and remove sandboxes after they filled the disk.
 const BALLAST: u64 = 96 << 20;
 
@@ -29,8 +27,10 @@ pub struct StateDir {
     root: PathBuf,
     /// The parent of [`Self::images`], always on ext4.
     fs: PathBuf,
+    /// Images have a file system of their own, and so their own free space.
+    pub(crate) has_image_volume: bool,
     dumps: PathBuf,
-    /// A warning for the user, if an ext4 image is used or the disk is full.
+    /// A warning for the user, if the disk is full or the volume of images cannot grow.
     pub note: Option<String>,
     /// An older release left this state.
     pub(crate) needs_upgrade: bool,
@@ -42,7 +42,7 @@ impl StateDir {
     ///
     /// # Errors
     /// Conflict if another daemon has locked it; failed if it cannot be made or mounted.
-    pub fn open(root: &Path, image_gib: u64, dump_base: &Path) -> Result<Self> {
+    pub fn open(root: &Path, image_gib: Option<u64>, dump_base: &Path) -> Result<Self> {
         fs::create_dir_all(root).context(format!("making {}", root.display()))?;
         // Files of sandboxes may be setuid, so other users of this host must not reach them.
         fs::set_permissions(root, fs::Permissions::from_mode(0o700))
@@ -68,17 +68,15 @@ impl StateDir {
             layout::mark_present(&root)?;
         }
         let needs_upgrade = layout::needs_upgrade(&root)?;
-        let (fs_dir, mut note) = if is_ext4(&root)? {
-            (root.join("fs"), None)
-        } else {
-            let mounted = mount_image(&root, image_gib)?;
-            let note = format!(
-                "{} is not on ext4: images live in an ext4 of their own, {}",
-                root.display(),
-                root.join("fs.img").display()
-            );
-            (mounted, Some(note))
-        };
+        let has_image_volume = !is_ext4(&root)?;
+        let mut fs_dir = root.join("fs");
+        let mut note = None;
+        if has_image_volume {
+            let volume = ImageVolume::mount(&root, image_gib)?;
+            let failure = volume.grow().err();
+            note = failure.map(|e| format!("the file system of images stays too small: {e}"));
+            fs_dir = volume.mount_point;
+        }
         if full {
             note = Some(format!(
                 "{} is full: what was kept aside is used; make room and start again",
@@ -94,6 +92,7 @@ impl StateDir {
         Ok(Self {
             root,
             fs: fs_dir,
+            has_image_volume,
             dumps,
             note,
             needs_upgrade,
@@ -203,34 +202,6 @@ impl Drop for StagingDir {
             tracing::warn!(path = %self.0.display(), error = %e, "cannot remove staged files");
         }
     }
-}
-
-fn is_ext4(path: &Path) -> Result<bool> {
-    let st = statfs(path).context(format!("looking at the file system of {}", path.display()))?;
-    Ok(st.f_type as u64 == EXT4_MAGIC)
-}
-
-fn mount_image(root: &Path, gib: u64) -> Result<PathBuf> {
-    let (image, at) = (root.join("fs.img"), root.join("fs"));
-    fs::create_dir_all(&at).context(format!("making {}", at.display()))?;
-    if is_ext4(&at)? {
-        return Ok(at);
-    }
-    if !image.exists() {
-        let tmp = root.join("fs.img.tmp");
-        let file = File::create(&tmp).context(format!("making {}", tmp.display()))?;
-        file.set_len(gib << 30).context("sizing the ext4 image")?;
-        run_program(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&tmp))?;
-        file.sync_all().context("syncing the ext4 image")?;
-        fs::rename(&tmp, &image).context("placing the ext4 image")?;
-    }
-    run_program(
-        Command::new("mount")
-            .args(["-o", "loop,noatime"])
-            .arg(&image)
-            .arg(&at),
-    )?;
-    Ok(at)
 }
 
 #[cfg(test)]

@@ -15,14 +15,21 @@ pub(crate) fn count_oom_kills(host: &HostContext, local: &LocalRecord) -> u64 {
     name.map_or(0, |name| host.backends.count_oom_kills(&name))
 }
 
+fn count_limit_hits(host: &HostContext, local: &LocalRecord) -> Option<u64> {
+    let name = name_instance(local.id, local.has_second_name).ok()?;
+    host.backends.count_limit_hits(&name)
+}
+
 /// Returns whether the kernel has killed a process since the last turn, while the limit of all
-/// sandboxes was reached. A sandbox that may outgrow the whole host has only itself to blame.
+/// sandboxes was reached, or below the sandbox's own limit: then the machine was short of memory.
+/// A sandbox that may outgrow the whole host has only itself to blame.
 pub(crate) fn is_harmed_by_shortage(host: &HostContext, running: &RunningSandbox) -> bool {
     let local = &running.local;
-    host.room.count_shortages() != running.seen_shortages
-        && (local.spec.find_highest_memory_limit())
-            .is_some_and(|limit| limit <= host.room.total_bytes)
+    let limit = local.spec.find_highest_memory_limit();
+    limit.is_some_and(|limit| limit <= host.room.total_bytes)
         && count_oom_kills(host, local) > local.oom_kills
+        && (host.room.count_shortages() != running.seen_shortages
+            || count_limit_hits(host, local) == Some(running.seen_limit_hits))
 }
 
 /// Fails the turn of a harmed instance. Another instance then runs its commands again. Returns true
@@ -55,6 +62,7 @@ pub(crate) fn note_oom_kills(
         .checked_sub(running.local.oom_kills)
         .filter(|n| *n > 0)?;
     running.local.oom_kills = kills;
+    running.seen_limit_hits = count_limit_hits(host, &running.local).unwrap_or(0);
     if let Err(e) = sandbox.dir.save(&running.local) {
         tracing::debug!(sandbox = %sandbox.record.name, error = %e, "cannot note killed processes");
     }

@@ -183,6 +183,17 @@ impl Cgroups {
         kills.unwrap_or(0)
     }
 
+    /// Counts how often a cgroup's own limit has made the kernel look for a process to kill.
+    /// Version 1 has no such counter, and knows the answer only if the limit was never near.
+    pub(crate) fn count_limit_hits(&self, cgroup: &str) -> Option<u64> {
+        self.read_number(cgroup, "memory.events", "oom ")
+            .or_else(|| {
+                let limit = self.read_number(cgroup, "memory.limit_in_bytes", "")?;
+                let peak = self.read_number(cgroup, "memory.max_usage_in_bytes", "")?;
+                (peak < limit - limit / 8).then_some(0)
+            })
+    }
+
     /// Reads what a cgroup uses, from the files of version 1 or else of version 2.
     pub(crate) fn read_usage(&self, cgroup: &str) -> Usage {
         let read = |file, label| self.read_number(cgroup, file, label);

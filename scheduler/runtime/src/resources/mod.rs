@@ -123,6 +123,13 @@ impl Resources {
         self.list_members(claim)?.iter().map(count).sum()
     }
 
+    /// Counts how often the members of a claim have reached their own memory limits. A kill while
+    /// this number stays the same had its cause outside. Returns `None` if the number is unknown.
+    pub fn count_limit_hits(&self, claim: &SandboxName) -> Option<u64> {
+        let count = |name| (self.cgroups).count_limit_hits(&self.records.get(name).ok()?.cgroup);
+        self.list_members(claim).ok()?.iter().map(count).sum()
+    }
+
     /// Creates the record of a sandbox, and then its network namespace and its cgroups. A sandbox
     /// has `layers` if the host mounts its root.
     ///

@@ -9,7 +9,7 @@ use tidepool_proto::cluster::{
 };
 use tidepool_proto::features::Feature;
 use tidepool_proto::wire::{Request, request, response};
-use tidepool_proto::{ErrorKind, GroupId, NodeId};
+use tidepool_proto::{DomainId, ErrorKind, GroupId, NodeId};
 
 use super::Client;
 use super::copies::count_fewest_copies;
@@ -135,8 +135,29 @@ impl Client {
 
     /// Returns a token with which `uses` nodes can join within `ttl`.
     pub async fn issue_token(&self, ttl: Duration, uses: u32) -> Result<String, ClientError> {
-        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        let op = request::Op::IssueToken(IssueToken { ttl_ms, uses });
+        self.request_token(ttl, uses, String::new()).await
+    }
+
+    /// Returns a token with a certificate for the hosts of a domain. Nodes before 0.6 refuse this.
+    pub async fn issue_host_token(
+        &self,
+        ttl: Duration,
+        domain: &DomainId,
+    ) -> Result<String, ClientError> {
+        self.request_token(ttl, 0, domain.to_string()).await
+    }
+
+    async fn request_token(
+        &self,
+        ttl: Duration,
+        uses: u32,
+        host_domain: String,
+    ) -> Result<String, ClientError> {
+        let op = request::Op::IssueToken(IssueToken {
+            ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+            uses,
+            host_domain,
+        });
         match self.router.call(op).await? {
             response::Op::Token(token) => Ok(token),
             _ => Err(ClientError::unexpected_reply()),

@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use tidepool_proto::api::certificates::{CertificateInfo, CertificateState};
 use tidepool_proto::api::health::{Condition, ConditionKind};
 use tidepool_proto::api::store::{BrokenSandbox, UpkeepReport, UpkeepStatus};
+use tidepool_proto::certificates::SPOT_TOKEN_NAME;
 use tidepool_proto::cluster::{FeaturesRequest, NodeState, Topology};
 use tidepool_proto::features::describe_release;
 use tidepool_proto::hosts::{Host, HostState};
@@ -158,13 +159,17 @@ fn describe_broken(sandbox: &BrokenSandbox) -> Condition {
 
 fn describe_expiry(c: &CertificateInfo) -> Condition {
     let (serial, end) = (c.serial.short(), format_time(c.expires_ms));
+    let remedy = match c.name == SPOT_TOKEN_NAME {
+        true => "give the spot hosts a token of `host invite --spot`, then revoke this one",
+        false => "issue a new one, then revoke this one",
+    };
     ConditionKind::CertificateExpiring.raise(
         &c.name,
         format!(
             "the {} certificate {serial} of {:?} expires at {end}",
             c.role, c.name
         ),
-        "issue a new one, then revoke this one",
+        remedy,
     )
 }
 

@@ -16,7 +16,7 @@ use tidepool_proto::hosts::{
     AssignSandbox, AssignmentInfo, AssignmentNews, AssignmentRequest, ChangeHost, Host, HostState,
     Hosts, LEASE, Lease, LeaveSandbox, RegisterHost, RenewLease, WatchAssignments,
 };
-use tidepool_proto::placement::{HostLoad, MAX_DEMANDS, PlaceSandboxes, Placements};
+use tidepool_proto::placement::{HostLoad, MAX_DEMANDS, PlaceSandboxes, Placement, Placements};
 use tidepool_proto::wire::{array, request, response};
 use tidepool_proto::{DomainId, ErrorKind, GroupId, HostId, HostRun, SandboxId};
 use tidepool_store_client::event_queue::NewEvent;
@@ -32,10 +32,15 @@ use crate::membership::features;
 use crate::membership::host_records::{
     count_sandboxes, count_unreported, list_assignments, load_hosts,
 };
+use crate::membership::supervisor::find_led_meta;
 use crate::request_error::RequestError;
 
 /// How long a watch waits. Its host then asks again, and so finds a new leader.
 const WATCH_TIME: Duration = Duration::from_secs(1);
+/// How long a placement waits at most for the reports that a new leader lacks, and how often it
+/// looks for them.
+const REPORTS_TIME: Duration = Duration::from_secs(2);
+const REPORTS_POLL: Duration = Duration::from_millis(50);
 
 async fn propose(
     context: &Arc<NodeContext>,
@@ -156,17 +161,36 @@ pub(super) async fn place_sandboxes(
         let text = format!("a request places at most {MAX_DEMANDS} sandboxes");
         return Err(RequestError::invalid(text));
     }
-    let place = move |context: &NodeContext| {
-        let hosts = load_hosts_within(context, &scope)?;
-        let fleet = Fleet {
-            load: count_unreported(context, &hosts)?,
-            hosts,
-            displaced: Vec::new(),
-        };
-        let placements = (context.leases.lock()).place(&fleet, &r, context.clock.now());
-        Ok(response::Op::Placements(Placements { placements }))
+    let asked = Arc::new((scope, r));
+    let until = context.clock.now() + REPORTS_TIME;
+    loop {
+        let asked = asked.clone();
+        let place = move |context: &NodeContext| try_placing(context, &asked.0, &asked.1, until);
+        if let Some(placements) = context.read_group(GroupId::META, place).await? {
+            return Ok(response::Op::Placements(Placements { placements }));
+        }
+        tokio::time::sleep(REPORTS_POLL).await;
+    }
+}
+
+/// Returns `None` while a new leader waits for the reports of hosts, but not after `until`.
+fn try_placing(
+    context: &NodeContext,
+    scope: &DomainScope,
+    request: &PlaceSandboxes,
+    until: Duration,
+) -> Result<Option<Vec<Placement>>, RequestError> {
+    let hosts = load_hosts_within(context, scope)?;
+    let fleet = Fleet {
+        load: count_unreported(context, &hosts)?,
+        hosts,
+        displaced: Vec::new(),
     };
-    context.read_group(GroupId::META, place).await
+    let term = find_led_meta(context).map(|meta| meta.term);
+    let mut leases = context.leases.lock();
+    let now = context.clock.now();
+    let must_wait = now < until && term.is_some_and(|t| leases.awaits_reports(&fleet, t, now));
+    Ok((!must_wait).then(|| leases.place(&fleet, request, now)))
 }
 
 fn load_hosts_within(

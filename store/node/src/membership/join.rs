@@ -14,6 +14,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use tidepool_proto::certificates::SPOT_TOKEN_NAME;
 use tidepool_proto::cluster::{Join, Joined, MAX_NODES};
 use tidepool_proto::codec::{Reader, Writer};
 use tidepool_proto::features::Feature;
@@ -25,7 +26,7 @@ use tidepool_store_state_machine::{Reply, op};
 use crate::context::NodeContext;
 use crate::error::StoreError;
 use crate::membership::identity::{Identity, JOIN_MARKER};
-use crate::membership::pki::{Caller, Pki, Role, SigningRequest};
+use crate::membership::pki::{Caller, Pki, Role, SigningRequest, describe_issued};
 use crate::membership::{cluster, features};
 use crate::replication::driver::now_ms;
 use crate::request_error::RequestError;
@@ -38,13 +39,14 @@ const MAX_PEM_BYTES: usize = 8 << 10;
 const MIN_ADDR_BYTES: usize = 2;
 const MAX_ADDR_BYTES: usize = 64;
 const MAX_TOKEN_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
+const MAX_HOST_TOKEN_TTL: Duration = Duration::from_secs(3650 * 24 * 3600);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The content of a join token.
+/// The content of a token: a certificate, and the addresses of the nodes when it was issued.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Token {
-    identity: ClientIdentity,
-    addrs: Vec<SocketAddr>,
+pub struct Token {
+    pub identity: ClientIdentity,
+    pub addrs: Vec<SocketAddr>,
 }
 
 impl Token {
@@ -60,7 +62,7 @@ impl Token {
         format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(w.into_bytes()))
     }
 
-    pub(crate) fn decode(text: &str) -> Result<Self, StoreError> {
+    pub fn decode(text: &str) -> Result<Self, StoreError> {
         let invalid = |why: String| StoreError::Config(format!("invalid join token: {why}"));
         let text = text.trim().strip_prefix(TOKEN_PREFIX);
         let text = text.ok_or_else(|| invalid(format!("it does not start with {TOKEN_PREFIX}")))?;
@@ -92,35 +94,63 @@ fn server_error(e: StoreError) -> RequestError {
     RequestError::new(ErrorKind::Failed, e.to_string())
 }
 
-/// Issues a join token and registers it with the meta group, which counts its uses.
+/// Issues a token for new nodes, or for hosts.
 pub(crate) async fn issue_token(
     context: &Arc<NodeContext>,
     r: request::IssueToken,
 ) -> Result<response::Op, RequestError> {
-    let ttl = Duration::from_millis(r.ttl_ms).min(MAX_TOKEN_TTL);
+    let ttl = Duration::from_millis(r.ttl_ms);
     if ttl.is_zero() {
         return Err(RequestError::invalid(
             "the lifetime of a token must be positive",
         ));
     }
-    let id: [u8; 16] = rand::random();
-    let add = op::Op::AddToken(op::AddToken {
-        id: Bytes::copy_from_slice(&id),
-        uses: r.uses,
-        expires_ms: now_ms().saturating_add(ttl.as_millis() as u64),
-    });
-    context.propose(GroupId::META, add).await?;
-    let name = format!("token-{:032x}", u128::from_be_bytes(id));
-    let identity = context
-        .pki
-        .issue_named(Role::Join, &name, ttl)
-        .map_err(server_error)?;
+    let identity = if r.host_domain.is_empty() {
+        issue_for_nodes(context, ttl.min(MAX_TOKEN_TTL), r.uses).await?
+    } else {
+        issue_for_hosts(context, ttl.min(MAX_HOST_TOKEN_TTL), &r.host_domain).await?
+    };
     let nodes = cluster::list_members(context)?;
     let token = Token {
         identity,
         addrs: nodes.iter().filter_map(|n| n.addr.parse().ok()).collect(),
     };
     Ok(response::Op::Token(token.encode()))
+}
+
+/// Registers a join token with the meta group, which counts its uses.
+async fn issue_for_nodes(
+    context: &Arc<NodeContext>,
+    ttl: Duration,
+    uses: u32,
+) -> Result<ClientIdentity, RequestError> {
+    let id: [u8; 16] = rand::random();
+    let add = op::Op::AddToken(op::AddToken {
+        id: Bytes::copy_from_slice(&id),
+        uses,
+        expires_ms: now_ms().saturating_add(ttl.as_millis() as u64),
+    });
+    context.propose(GroupId::META, add).await?;
+    let name = format!("token-{:032x}", u128::from_be_bytes(id));
+    let identity = context.pki.issue_named(Role::Join, &name, ttl);
+    identity.map_err(server_error)
+}
+
+/// Signs a certificate that no host may renew. It is listed first, so that it can be revoked.
+async fn issue_for_hosts(
+    context: &Arc<NodeContext>,
+    ttl: Duration,
+    domain: &str,
+) -> Result<ClientIdentity, RequestError> {
+    let domain = domain.parse();
+    let role = Role::Host(domain.map_err(|_| RequestError::invalid("invalid domain"))?);
+    features::require(context, Feature::Certificates).await?;
+    let identity = context.pki.issue_named(role, SPOT_TOKEN_NAME, ttl);
+    let identity = identity.map_err(server_error)?;
+    let record = describe_issued(&identity.cert).map_err(server_error)?;
+    let list = op::Op::PutCertificate(record);
+    context.propose(GroupId::META, list).await?;
+    Ok(identity)
 }
 
 /// Admits the holder of a token as a member, and signs its node certificate. The answer includes

@@ -167,7 +167,7 @@ fn announce_successors(context: &NodeContext, silent: &[HostId]) -> Result<(), R
 }
 
 /// Returns the status of the meta group, if this node leads it.
-fn find_led_meta(context: &NodeContext) -> Option<GroupStatus> {
+pub(crate) fn find_led_meta(context: &NodeContext) -> Option<GroupStatus> {
     let mut statuses = context.driver.statuses().into_iter();
     statuses.find(|s| s.group == GroupId::META && s.leads)
 }

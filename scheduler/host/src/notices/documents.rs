@@ -1,0 +1,142 @@
+//! Reads from the documents of the three clouds how much time a machine has left.
+//!
+//! A notice with a time that cannot be read leaves no time. No notice leaves more time than its
+//! cloud gives, since this machine's clock may be behind.
+
+use std::time::{Duration, SystemTime};
+
+use serde::Deserialize;
+
+use crate::error::{HostError, Result};
+
+const AWS_TIME: Duration = Duration::from_secs(120);
+const GCP_TIME: Duration = Duration::from_secs(30);
+const AZURE_EVICTION_TIME: Duration = Duration::from_secs(30);
+/// A scale set that deletes a machine announces that at least so long ahead.
+const AZURE_DELETION_TIME: Duration = Duration::from_secs(300);
+
+#[derive(Deserialize)]
+struct InstanceAction {
+    action: String,
+    #[serde(default)]
+    time: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ScheduledEvents {
+    events: Vec<ScheduledEvent>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ScheduledEvent {
+    event_type: String,
+    resources: Vec<String>,
+    /// Empty once the event has started.
+    not_before: Option<String>,
+}
+
+fn describe_unreadable(document: &str) -> HostError {
+    HostError::failed(format!(
+        "cannot read the response of the metadata service: {document:.100?}"
+    ))
+}
+
+fn count_left(end: Option<SystemTime>, now: SystemTime, most: Duration) -> Duration {
+    let left = end.and_then(|end| end.duration_since(now).ok());
+    left.unwrap_or_default().min(most)
+}
+
+/// Reads `spot/instance-action`, which exists only after a notice.
+pub(super) fn read_aws_action(document: &str, now: SystemTime) -> Result<Duration> {
+    let parsed = serde_json::from_str(document);
+    let InstanceAction { action, time } = parsed.map_err(|_| describe_unreadable(document))?;
+    // A hibernation begins at once.
+    let end = humantime::parse_rfc3339_weak(&time).ok();
+    let end = end.filter(|_| action != "hibernate");
+    Ok(count_left(end, now, AWS_TIME))
+}
+
+/// Reads `instance/preempted`.
+pub(super) fn read_gcp_flag(document: &str) -> Result<Option<Duration>> {
+    match document.trim() {
+        "TRUE" => Ok(Some(GCP_TIME)),
+        "FALSE" => Ok(None),
+        _ => Err(describe_unreadable(document)),
+    }
+}
+
+/// Reads Azure's scheduled events, which also concern the neighbours of the machine `name`.
+pub(super) fn read_azure_events(
+    document: &str,
+    name: &str,
+    now: SystemTime,
+) -> Result<Option<Duration>> {
+    let parsed = serde_json::from_str(document);
+    let ScheduledEvents { events } = parsed.map_err(|_| describe_unreadable(document))?;
+    let find_time = |event: &ScheduledEvent| {
+        let most = match event.event_type.as_str() {
+            "Preempt" => AZURE_EVICTION_TIME,
+            "Terminate" => AZURE_DELETION_TIME,
+            _ => return None,
+        };
+        let mut machines = event.resources.iter();
+        machines.find(|machine| machine.eq_ignore_ascii_case(name))?;
+        let end = event.not_before.as_deref();
+        let end = end.and_then(|end| httpdate::parse_http_date(end).ok());
+        Some(count_left(end, now, most))
+    };
+    Ok(events.iter().filter_map(find_time).min())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn noon() -> SystemTime {
+        humantime::parse_rfc3339("2027-03-01T12:00:00Z").unwrap()
+    }
+
+    #[test]
+    fn aws_leaves_the_time_of_its_notice_and_at_most_two_minutes() {
+        let read = |action: &str, time: &str| {
+            let document = json!({"action": action, "time": time}).to_string();
+            read_aws_action(&document, noon()).unwrap().as_secs()
+        };
+        assert_eq!(read("terminate", "2027-03-01T12:01:50Z"), 110);
+        assert_eq!(read("stop", "2027-03-01T13:00:00Z"), 120);
+        assert_eq!(read("stop", "2027-03-01T11:00:00Z"), 0);
+        assert_eq!(read("stop", "soon"), 0);
+        assert_eq!(read("hibernate", "2027-03-01T12:01:50Z"), 0);
+        assert!(read_aws_action("<html>", noon()).is_err());
+    }
+
+    #[test]
+    fn gcp_knows_two_words() {
+        assert_eq!(read_gcp_flag("TRUE\n").unwrap(), Some(GCP_TIME));
+        assert_eq!(read_gcp_flag("FALSE").unwrap(), None);
+        assert!(read_gcp_flag("").is_err());
+    }
+
+    #[test]
+    fn azure_gives_notice_only_by_the_end_of_this_machine() {
+        let read = |kind: &str, machine: &str, time: &str| {
+            let event = json!({"EventType": kind, "Resources": [machine], "NotBefore": time});
+            let document = json!({"DocumentIncarnation": 2, "Events": [event]}).to_string();
+            let left = read_azure_events(&document, "pool_1", noon()).unwrap();
+            left.map(|left| left.as_secs())
+        };
+        let soon = "Mon, 01 Mar 2027 12:00:18 GMT";
+        let later = "Mon, 01 Mar 2027 12:04:00 GMT";
+        assert_eq!(read("Preempt", "pool_1", soon), Some(18));
+        assert_eq!(read("Preempt", "Pool_1", later), Some(30));
+        assert_eq!(read("Preempt", "pool_1", ""), Some(0));
+        assert_eq!(read("Terminate", "pool_1", later), Some(240));
+        assert_eq!(read("Preempt", "pool_12", soon), None);
+        assert_eq!(read("Freeze", "pool_1", soon), None);
+        assert!(read_azure_events("{}", "pool_1", noon()).is_err());
+    }
+}

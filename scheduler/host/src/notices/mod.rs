@@ -1,0 +1,131 @@
+//! Evacuates a spot host when its cloud announces that it takes the machine away.
+//! `daemon/startup.rs` starts the watch. See `docs/design/107-spot-hosts.md`.
+
+mod documents;
+mod metadata;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tidepool_basics::tasks;
+use tidepool_proto::hosts::HostState;
+use tokio_util::task::AbortOnDropHandle;
+
+use self::metadata::MetadataService;
+use crate::cluster::evacuation::{change_own_state, keep_leaving};
+use crate::config::SpotCloud;
+use crate::error::{Context, Result};
+use crate::host::Host;
+use crate::state::boot::read_boot_id;
+use crate::state::synced_file::write_synced;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// A metadata service fails now and then, so only a series of failures is a condition.
+const TOLERATED_FAILURES: u32 = 3;
+/// Exists in the state directory while a notice is the cause of this host's drain. It has the id of
+/// the boot.
+const MARKER_FILE: &str = "noticed";
+
+pub(crate) struct NoticeWatch {
+    host: Arc<Host>,
+    marker: PathBuf,
+    /// The number of rounds that have failed in a row, and the last error.
+    failures: Mutex<(u32, String)>,
+}
+
+impl NoticeWatch {
+    /// Begins to watch, if the options name a cloud, or if a drain after a notice has yet to end.
+    pub(crate) fn start(host: &Arc<Host>) -> Result<Option<Arc<Self>>> {
+        let cloud = host.config.spot.unwrap_or(SpotCloud::Unwatched);
+        let marker = host.state.root().join(MARKER_FILE);
+        let has_work = cloud != SpotCloud::Unwatched || marker.exists();
+        if !has_work || host.membership.is_none() {
+            return Ok(None);
+        }
+        let service = MetadataService::new(cloud, host.config.spot_metadata)?;
+        let watch = Arc::new(Self {
+            host: host.clone(),
+            marker,
+            failures: Mutex::default(),
+        });
+        tasks::spawn(watch.clone().run(service));
+        Ok(Some(watch))
+    }
+
+    pub(crate) fn describe_failure(&self) -> Option<String> {
+        let (count, last) = &*self.failures.lock();
+        (*count > TOLERATED_FAILURES).then(|| last.clone())
+    }
+
+    async fn run(self: Arc<Self>, mut service: MetadataService) {
+        let mut evacuation = None;
+        while !self.host.launcher.is_closed() {
+            let followed = self.follow_notice(&mut service, &mut evacuation).await;
+            {
+                let mut failures = self.failures.lock();
+                *failures = match followed {
+                    Ok(()) => (0, String::new()),
+                    Err(e) => (failures.0.saturating_add(1), e.message),
+                };
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    async fn follow_notice(
+        &self,
+        service: &mut MetadataService,
+        evacuation: &mut Option<AbortOnDropHandle<()>>,
+    ) -> Result<()> {
+        let marked_boot = std::fs::read_to_string(&self.marker).ok();
+        if marked_boot.is_some_and(|boot| boot != read_boot_id().unwrap_or_default()) {
+            self.end_drain("its machine has started again").await?;
+        }
+        let notice = service.read_notice().await;
+        match &notice {
+            Ok(Some(time)) if evacuation.is_none() => *evacuation = Some(self.evacuate(*time)),
+            Ok(None) => *evacuation = None,
+            // A service that fails has withdrawn no notice.
+            _ => {}
+        }
+        if evacuation.is_some() {
+            self.keep_draining().await?;
+        } else if notice.is_ok() && self.marker.exists() {
+            self.end_drain("its cloud has no notice any more").await?;
+        }
+        notice.map(drop)
+    }
+
+    fn evacuate(&self, time: Duration) -> AbortOnDropHandle<()> {
+        tracing::warn!(
+            seconds = time.as_secs(),
+            "the cloud takes this machine away"
+        );
+        let host = self.host.clone();
+        AbortOnDropHandle::new(tasks::spawn(async move {
+            if let Some(membership) = &host.membership {
+                keep_leaving(&host, membership, time).await;
+            }
+        }))
+    }
+
+    /// Leaves an operator's drain unmarked, so that it outlasts the notice.
+    async fn keep_draining(&self) -> Result<()> {
+        if self.host.require_membership()?.moves.is_draining() {
+            return Ok(());
+        }
+        let boot = read_boot_id().unwrap_or_default();
+        // A full disk must not keep the sandboxes here.
+        let marked = write_synced(&self.marker, boot.as_bytes(), 0o600);
+        let cause = "its cloud takes the machine away";
+        change_own_state(&self.host, HostState::Draining, cause).await?;
+        marked
+    }
+
+    async fn end_drain(&self, cause: &str) -> Result<()> {
+        change_own_state(&self.host, HostState::Active, cause).await?;
+        std::fs::remove_file(&self.marker).context("removing the note of a cloud's notice")
+    }
+}

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use tidepool_cluster_tests::output::exit_code_of;
-use tidepool_cluster_tests::{TestHost, run_command};
+use tidepool_cluster_tests::{TestHost, run_command, wait_until};
 
 const GIB: u64 = 1 << 30;
 
@@ -57,11 +57,28 @@ fn unused_images_make_room_in_their_own_file_system_which_grows_with_its_setting
     );
     host.cli(["sandbox", "rm", "--forget", "a"]).json();
 
+    drop(ballast);
+
+    // Only a daemon with `CAP_SYS_RESOURCE` can grow a mounted ext4.
     assert!(read_size(&volume) < GIB);
     host.stop();
     host.clear_options();
+    host.add_option("--image-gib", "2");
+    host.start();
+    let is_warned = host.cli(["status"]).stdout.contains("only after a reboot");
+    assert_eq!(read_size(&volume) < GIB, is_warned, "{}", host.log());
+
+    host.stop();
+    wait_until("the volume is unused, as after a reboot", || {
+        let _ = Command::new("umount").arg(&volume).output();
+        run_command("losetup", &["-j", &format!("{state}/fs.img")]).is_empty()
+    });
+    host.clear_options();
     host.start();
     assert!(read_size(&volume) > 5 * GIB, "{}", host.log());
+    host.create("b");
+    assert_eq!(exit_code_of(&host.exec("b", "python3 -V")), Some(0));
+    host.cli(["sandbox", "rm", "--forget", "b"]).json();
     host.stop_for_good();
-    drop((ballast, mounted));
+    drop(mounted);
 }

@@ -178,12 +178,9 @@ impl OwnConditions {
     fn describe_certificate(&self, name: &str) -> Option<Condition> {
         let validity = self.certificate.get().validity;
         let end = format_time(validity.expires_ms);
+        // The store warns once for all hosts that share a token.
         if (self.host.config.join.as_deref()).is_some_and(SpotToken::has_prefix) {
-            // Until the end, the store warns once for all hosts with this token.
-            let message = format!("the token of the spot host {name} expired at {end}");
-            let remedy = "give it a token of `host invite --spot`, and restart its daemon";
-            let condition = ConditionKind::CertificateExpiring.raise(name, message, remedy);
-            return (validity.expires_ms <= now_ms()).then_some(condition);
+            return None;
         }
         let message = match self.certificate.failure() {
             Some(why) => format!(

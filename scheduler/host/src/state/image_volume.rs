@@ -8,7 +8,7 @@ use std::process::Command;
 
 use rustix::fs::{major, minor, statfs, statvfs};
 
-use crate::error::{Context, Result};
+use crate::error::{Context, HostError, Result};
 use crate::state::programs::run_program;
 
 const EXT4_MAGIC: u64 = 0xef53;
@@ -32,19 +32,22 @@ pub(super) struct ImageVolume {
     file: PathBuf,
     pub(super) mount_point: PathBuf,
     bytes: u64,
+    /// Nothing had mounted the volume before this daemon, so no sandbox uses it.
+    was_unused: bool,
 }
 
 impl ImageVolume {
     /// Mounts the volume of a state directory, and makes it if it is absent. Without `gib`, the
     /// volume is as large as the disk.
     pub(super) fn mount(root: &Path, gib: Option<u64>) -> Result<Self> {
-        let volume = Self {
+        let mut volume = Self {
             file: root.join("fs.img"),
             mount_point: root.join("fs"),
             bytes: match gib {
                 Some(gib) => gib.saturating_mul(1 << 30),
                 None => read_size(root)?.clamp(1 << 30, MAX_DEFAULT_BYTES) / MIB * MIB,
             },
+            was_unused: false,
         };
         let at = &volume.mount_point;
         fs::create_dir_all(at).context(format!("making {}", at.display()))?;
@@ -54,15 +57,18 @@ impl ImageVolume {
         if !volume.file.exists() {
             volume.format()?;
         }
+        // An earlier pod may have left a mount in a namespace of its own.
+        let devices = Command::new("losetup").arg("-j").arg(&volume.file).output();
+        volume.was_unused = devices.is_ok_and(|out| out.status.success() && out.stdout.is_empty());
+        volume.attach()?;
+        Ok(volume)
+    }
+
+    fn attach(&self) -> Result<()> {
         // `discard` gives the space of evicted images back to the disk.
         let options = ["-o", "loop,noatime,discard,noinit_itable"];
-        run_program(
-            Command::new("mount")
-                .args(options)
-                .arg(&volume.file)
-                .arg(at),
-        )?;
-        Ok(volume)
+        let paths = [&self.file, &self.mount_point];
+        run_program(Command::new("mount").args(options).args(paths))
     }
 
     fn format(&self) -> Result<()> {
@@ -77,11 +83,27 @@ impl ImageVolume {
         fs::rename(&new, &self.file).context("placing the ext4 image")
     }
 
-    /// Grows a volume that is smaller than its setting. A second call finishes an interrupted one.
-    pub(super) fn grow(&self) -> Result<()> {
+    /// Grows a volume that is smaller than its setting. If the kernel refuses that, an unused
+    /// volume is made anew, provided that it `has_only_images`, which the store has too. Returns
+    /// the refusal if the volume stays as it is.
+    pub(super) fn grow(&self, has_only_images: bool) -> Result<Option<HostError>> {
         if read_size(&self.mount_point)? >= self.bytes - self.bytes / OVERHEAD_PART {
-            return Ok(());
+            return Ok(None);
         }
+        let Err(refusal) = self.resize() else {
+            return Ok(None);
+        };
+        if !self.was_unused || !has_only_images {
+            return Ok(Some(refusal));
+        }
+        tracing::info!(error = %refusal, "cannot grow the file system of images, making it anew");
+        run_program(Command::new("umount").arg(&self.mount_point))?;
+        self.format()?;
+        self.attach().map(|()| None)
+    }
+
+    /// Needs `CAP_SYS_RESOURCE`. A second call finishes an interrupted one.
+    fn resize(&self) -> Result<()> {
         let enlarge = || {
             let file = File::options().write(true).open(&self.file)?;
             file.set_len(self.bytes.max(file.metadata()?.len()))?;

@@ -73,8 +73,9 @@ impl StateDir {
         let mut note = None;
         if has_image_volume {
             let volume = ImageVolume::mount(&root, image_gib)?;
-            let failure = volume.grow().err();
-            note = failure.map(|e| format!("the file system of images stays too small: {e}"));
+            // An older release may have kept more than images there.
+            let refusal = volume.grow(!needs_upgrade)?;
+            note = refusal.map(|e| format!("images get more space only after a reboot: {e}"));
             fs_dir = volume.mount_point;
         }
         if full {

@@ -58,7 +58,7 @@ pub fn survey_store(store: &Client) -> BoxFuture<'_, StoreSurvey> {
         let certificates = timeout(TIME_LIMIT, list_certificates(store));
         let (mut survey, certificates) = tokio::join!(survey_nodes(store), certificates);
         survey.expiring = certificates.ok().and_then(Result::ok).unwrap_or_default();
-        (survey.expiring).retain(|c| c.state == CertificateState::Expiring);
+        survey.expiring.retain(needs_successor);
         survey
     })
 }
@@ -157,8 +157,18 @@ fn describe_broken(sandbox: &BrokenSandbox) -> Condition {
     )
 }
 
+/// An expired token of spot hosts still counts, since an autoscaling group may go on using it.
+fn needs_successor(c: &CertificateInfo) -> bool {
+    c.state == CertificateState::Expiring
+        || (c.state == CertificateState::Expired && c.name == SPOT_TOKEN_NAME)
+}
+
 fn describe_expiry(c: &CertificateInfo) -> Condition {
     let (serial, end) = (c.serial.short(), format_time(c.expires_ms));
+    let verb = match c.state {
+        CertificateState::Expired => "expired",
+        _ => "expires",
+    };
     let remedy = match c.name == SPOT_TOKEN_NAME {
         true => "give the spot hosts a token of `host invite --spot`, then revoke this one",
         false => "issue a new one, then revoke this one",
@@ -166,7 +176,7 @@ fn describe_expiry(c: &CertificateInfo) -> Condition {
     ConditionKind::CertificateExpiring.raise(
         &c.name,
         format!(
-            "the {} certificate {serial} of {:?} expires at {end}",
+            "the {} certificate {serial} of {:?} {verb} at {end}",
             c.role, c.name
         ),
         remedy,

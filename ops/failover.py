@@ -20,7 +20,7 @@ import time
 from pathlib import Path
 
 from demo import CACHE, ERRORS, Failure, Host, kill_sandbox, leftovers, size
-from lib.launcher import read_log_end, unmount_below
+from lib.launcher import read_log_end, unmount_below, wait_until
 
 HOSTS = 3
 # The steps from death to answer, with their colours in the picture.
@@ -116,11 +116,10 @@ class Failover:
         host.start()
 
     def wait_for_replicas(self):
-        until = time.monotonic() + 120
-        while self.hosts[0].call_json("status")["store"]["copies"] < HOSTS:
-            if time.monotonic() > until:
-                raise Failure("the store does not get a copy on each host")
-            time.sleep(0.2)
+        def has_all_copies():
+            return self.hosts[0].call_json("status")["store"]["copies"] >= HOSTS
+
+        wait_until("the store has a copy on each host", has_all_copies)
 
     def run_turn(self, client, task, turn, directory):
         stdin = directory / turn["stdin"] if turn.get("stdin") else None

@@ -3,7 +3,6 @@
 import json
 import subprocess
 import sys
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -17,13 +16,6 @@ LIMIT_S = 400
 
 class StepError(launcher.CliError):
     pass
-
-
-def wait_until(event: str, has_happened: Callable[[], object]) -> None:
-    try:
-        launcher.wait_until(event, has_happened, LIMIT_S)
-    except TimeoutError as error:
-        raise StepError(error) from None
 
 
 class Cluster:

@@ -5,7 +5,8 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from cluster import Cluster, StepError, wait_until
+from cluster import Cluster, StepError
+from launcher import wait_until
 
 # Its writes show from outside that it runs. Its memory is large enough for a page server.
 COUNTER = """import os, select, socket

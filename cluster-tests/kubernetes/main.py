@@ -67,7 +67,7 @@ def run_steps(cluster: Cluster, names: list[str]) -> dict[str, object]:
             steps.wait_for_turns()
             seconds[step.__name__] = round(time.monotonic() - began)
         expect("this machine's settings", settings, {file: file.read_text() for file in settings})
-    except StepError as error:
+    except (StepError, TimeoutError) as error:
         failure = str(error)
         cluster.show_logs()
     finally:

@@ -5,7 +5,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from cluster import Cluster, StepError, wait_until
+from cluster import Cluster, StepError
+from launcher import wait_until
 from steps import Steps, expect, expect_text
 
 UPGRADE = "helm upgrade tidepool tidepool-*.tgz -n tidepool -f values.yaml"

@@ -8,7 +8,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from cluster import HERE, Cluster, StepError, wait_until
+from cluster import HERE, Cluster, StepError
+from launcher import wait_until
 from load import Agent
 
 MANUAL = HERE.parents[1] / "docs/kubernetes.md"

@@ -1,17 +1,11 @@
-"""The client has each option and field of creations, commands, forks and restores."""
+"""The client has each option of creations, commands, forks and restores."""
 
-import dataclasses
 import inspect
-import json
-from pathlib import Path
 
 import pytest
+from schemas import list_fields
 
-import tidepool
 from tidepool import Client, Sandbox
-
-DOCUMENT = Path(__file__).parents[3] / "docs/reference/openapi.json"
-SCHEMAS = json.loads(DOCUMENT.read_text())["components"]["schemas"]
 
 RENAMED = {
     "argv": "command",
@@ -41,36 +35,12 @@ PLACES = {
         Sandbox.rollback,
         {"force": "a rollback always replaces the instance", "salvage": "`restore` has it"},
     ),
-    "SandboxInfo": (tidepool.SandboxInfo, {}),
-    "RestoreInfo": (tidepool.RestoreInfo, {"verified": "it is always true"}),
-    "Incident": (tidepool.Incident, {}),
-    "TurnInfo": (
-        tidepool.TurnInfo,
-        dict.fromkeys(
-            ["checkpoint", "diverged", "egress", "incidents", "masked", "status"],
-            "the result itself has it",
-        ),
-    ),
-    "ExecEvent started": (
-        tidepool.Started,
-        dict.fromkeys(["key", "turn"], "the result's turn has the final value"),
-    ),
-    "ExecEvent exit": (tidepool.Exit, {"status": "it is `code` and `timed_out`"}),
 }
-
-
-def list_api_fields(place):
-    name, _, variant = place.partition(" ")
-    if variants := SCHEMAS[name].get("oneOf"):
-        fields = [one["properties"] for one in variants]
-        return next(one.keys() - {"type"} for one in fields if one["type"]["enum"] == [variant])
-    return SCHEMAS[name]["properties"].keys()
 
 
 @pytest.mark.parametrize("place", PLACES)
 def test_only_the_listed_fields_are_left_out(place):
     twin, left_out = PLACES[place]
     offered = inspect.signature(twin).parameters
-    renamed = {} if dataclasses.is_dataclass(twin) else RENAMED
-    missing = {name for name in list_api_fields(place) if renamed.get(name, name) not in offered}
+    missing = {name for name in list_fields(place) if RENAMED.get(name, name) not in offered}
     assert missing == left_out.keys()

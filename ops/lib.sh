@@ -96,23 +96,56 @@ check_runc() {
     return 1
 }
 
-# Prints the codename of the running distribution.
-distro_codename() { (. /etc/os-release 2>/dev/null && printf '%s\n' "${VERSION_CODENAME:-}"); }
+OS_RELEASE=/etc/os-release
 
-# Prints the address of the distribution mirror this machine's apt uses. Apt itself is asked, so that one-line and
-# deb822 sources, options and disabled entries are all understood the way apt understands them.
-apt_mirror() {
-    local code mirror
-    code="$(distro_codename)"
-    [ -n "$code" ] || return 1
-    mirror="$(apt-get update --print-uris 2>/dev/null |
-        sed -n "s#^'\(https\?://.*\)/dists/$code/\(In\)\?Release'.*#\1#p" | head -n 1)"
-    [ -n "$mirror" ] || return 1
-    printf '%s\n' "$mirror"
+# Prints the codename of this Debian. On another distribution, it prints nothing.
+debian_codename() (
+    ID=""
+    [ ! -r "$OS_RELEASE" ] || . "$OS_RELEASE"
+    [ "$ID" != debian ] || printf '%s\n' "${VERSION_CODENAME:-}"
+)
+
+# list_apt_mirrors SUITE: lists the web addresses from which apt fetches a suite. Apt itself is
+# asked, because it knows both formats of sources, their options and their disabled entries.
+list_apt_mirrors() {
+    local source
+    apt-get update --print-uris 2>/dev/null |
+        sed -n "s#^'\(.*\)/dists/$1/\(In\)\?Release'.*#\1#p" |
+        while read -r source; do
+            case "$source" in
+                # Debian's cloud images keep their mirrors in a file, one in each line.
+                mirror+file:*) awk '{ print $1 }' "${source#mirror+file:}" ;;
+                *) printf '%s\n' "$source" ;;
+            esac
+        done | grep -E '^https?://'
 }
 
-# The keyring that signs the distribution's archives.
+# Prints the address of a mirror of Debian. It also has to have other suites than this machine's.
+apt_mirror() {
+    local code mirror="${TIDEPOOL_DEBIAN_MIRROR:-}"
+    code="$(debian_codename)"
+    if [ -z "$mirror" ] && [ -n "$code" ]; then
+        # The archives of vendors use the codename too, but only Debian has a suite for updates.
+        mirror="$(list_apt_mirrors "$code-updates" || list_apt_mirrors "$code" || true)"
+    fi
+    if [ -z "$mirror" ] && have debootstrap; then
+        # Ubuntu's mirrors lack Debian's suites. Debian's main mirror is the default of debootstrap.
+        mirror="$(sed -n 's/^DEF_MIRROR="\(.*\)"$/\1/p' "$(command -v debootstrap)")"
+    fi
+    [ -n "$mirror" ] || die "no mirror of Debian is known: run ops/setup, or set TIDEPOOL_DEBIAN_MIRROR"
+    mirror="${mirror%%$'\n'*}"
+    [[ "$mirror" =~ ^https?://[^[:space:]]+$ ]] ||
+        die "TIDEPOOL_DEBIAN_MIRROR is \"$mirror\", but has to be one http:// or https:// address"
+    printf '%s\n' "${mirror%/}"
+}
+
+# The keys that sign Debian's archive. ops/setup installs them, also on Ubuntu.
 APT_KEYRING=/usr/share/keyrings/debian-archive-keyring.gpg
+
+require_keyring() {
+    [ -r "$APT_KEYRING" ] || die "Debian's packages cannot be verified without $APT_KEYRING:" \
+        "install the package debian-archive-keyring, as ops/setup does"
+}
 
 # apt_get ARGUMENT...: apt-get that asks nothing. Lists already on the machine are tried first; they are fetched when there
 # are none or when they are too old.

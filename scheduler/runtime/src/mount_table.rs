@@ -1,6 +1,7 @@
 //! Reads the mount table, unmounts, and removes directories without ever entering a mount.
 //!
-//! This crate cleans up stages, bundles and CRIU's directories with it.
+//! This crate cleans up stages, bundles and CRIU's directories with it. The table is long on a full
+//! host, so a clean-up finds each mount at its own path.
 
 use crate::error::{Context, Result, SandboxError};
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, ResolveFlags, openat2, unlinkat};
@@ -9,9 +10,9 @@ use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use tidepool_scheduler_core::mountinfo;
 
 /// Limit of unmounts at one path. Each removes one of the mounts that are stacked there.
@@ -21,40 +22,48 @@ pub(crate) fn read_mount_table() -> Result<Vec<u8>> {
     fs::read("/proc/self/mountinfo").context(|| "cannot read the mount table".into())
 }
 
-/// Lists all mount points, oldest first.
-fn read_mount_points() -> Result<Vec<PathBuf>> {
-    let table = read_mount_table()?;
-    Ok(mountinfo::parse(&table).map(|mount| mount.path()).collect())
-}
-
 /// Returns whether something is mounted at exactly this path.
-pub(crate) fn is_mounted(path: &Path) -> Result<bool> {
-    let points = read_mount_points()?;
-    Ok(points.iter().any(|p| p.as_os_str() == path.as_os_str()))
+fn is_mounted(path: &Path) -> Result<bool> {
+    let table = read_mount_table()?;
+    Ok(mountinfo::parse(&table).any(|mount| mount.path() == path))
 }
 
 /// Unmounts everything at a path, even if it is in use.
 pub(crate) fn unmount_all(path: &Path) -> Result<()> {
-    for _ in 0..MAX_UNMOUNTS {
-        if !is_mounted(path)? {
-            return Ok(());
+    repeat_unmount(path, || {
+        match rustix::mount::unmount(path, UnmountFlags::NOFOLLOW) {
+            Ok(()) => Ok(()),
+            Err(_) => detach(path),
         }
-        if rustix::mount::unmount(path, UnmountFlags::NOFOLLOW).is_err() {
-            unmount_lazily(path)?;
-        }
-    }
-    Err(SandboxError::Io {
-        what: format!("cannot unmount {}", path.display()),
-        source: io::Error::other("another program keeps mounting there"),
     })
 }
 
-fn unmount_lazily(path: &Path) -> Result<()> {
-    rustix::mount::unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
-        .context(|| format!("cannot unmount {}", path.display()))
+/// As [`unmount_all`], but never waits for the end of a file system.
+pub(crate) fn detach_all(path: &Path) -> Result<()> {
+    repeat_unmount(path, || detach(path))
 }
 
-/// Removes a directory tree if it exists, after unmounting everything below it.
+fn repeat_unmount(path: &Path, unmount: impl Fn() -> rustix::io::Result<()>) -> Result<()> {
+    let what = format!("cannot unmount {}", path.display());
+    for _ in 0..MAX_UNMOUNTS {
+        match unmount() {
+            Ok(()) => {}
+            Err(Errno::INVAL | Errno::NOENT) => return Ok(()),
+            // The path may lie on a disk that has failed.
+            Err(_) if !is_mounted(path)? => return Ok(()),
+            failed => return failed.context(|| what),
+        }
+    }
+    let source = io::Error::other("another program keeps mounting there");
+    Err(SandboxError::Io { what, source })
+}
+
+/// Takes the newest mount off a path, with all mounts below it.
+fn detach(path: &Path) -> rustix::io::Result<()> {
+    rustix::mount::unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
+}
+
+/// Removes a directory tree if it exists, and unmounts everything in it.
 ///
 /// A killed restore leaves mounts of the host's own cgroups there, whose files must not be removed.
 pub(crate) fn remove_tree(dir: &Path) -> Result<()> {
@@ -63,11 +72,6 @@ pub(crate) fn remove_tree(dir: &Path) -> Result<()> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         other => other.context(cannot_remove)?,
     };
-    let points = read_mount_points()?;
-    // The newest mount comes off first.
-    for point in points.iter().rev().filter(|p| p.starts_with(&real)) {
-        unmount_lazily(point)?;
-    }
     let (Some(above), Some(name)) = (real.parent(), real.file_name()) else {
         return Err(Errno::INVAL).context(cannot_remove);
     };
@@ -76,10 +80,23 @@ pub(crate) fn remove_tree(dir: &Path) -> Result<()> {
     remove_entry(above.as_fd(), name).context(cannot_remove)
 }
 
-/// Removes a file, or a directory with everything in it.
-///
-/// It never enters a mount: one may have appeared after the table was read.
+/// Removes a file, or a directory with everything in it, after the mounts that cover it.
 fn remove_entry(above: BorrowedFd<'_>, name: &OsStr) -> rustix::io::Result<()> {
+    for _ in 0..MAX_UNMOUNTS {
+        match remove_uncovered(above, name) {
+            Err(covered @ (Errno::BUSY | Errno::XDEV)) => {
+                // No symbolic link can lead this path elsewhere.
+                let path = Path::new(&format!("/proc/self/fd/{}", above.as_raw_fd())).join(name);
+                detach(&path).map_err(|_| covered)?;
+            }
+            done => return done,
+        }
+    }
+    Err(Errno::BUSY)
+}
+
+/// Never enters a mount. A covered file gives `BUSY`, and a covered directory gives `XDEV`.
+fn remove_uncovered(above: BorrowedFd<'_>, name: &OsStr) -> rustix::io::Result<()> {
     match unlinkat(above, name, AtFlags::empty()) {
         Err(Errno::ISDIR) => {}
         done => return done,
@@ -108,7 +125,7 @@ pub(crate) fn create_scratch(dir: &Path) -> Result<()> {
 }
 
 pub(crate) fn remove_scratch(dir: &Path) -> Result<()> {
-    unmount_lazily(dir)?;
+    detach(dir).context(|| format!("cannot unmount {}", dir.display()))?;
     fs::remove_dir(dir).context(|| format!("cannot remove {}", dir.display()))
 }
 

@@ -9,3 +9,4 @@ mod members;
 mod network;
 mod safety;
 mod stored_machines;
+mod stray_mounts;

@@ -2,7 +2,9 @@
 //! else.
 
 mod changing_host;
+mod shared_table;
 
+use std::os::fd::AsFd;
 use std::process::{Child, Command, Stdio};
 use tidepool_runtime::{ExitStatus, Network, RuntimeConfig, SandboxSpec};
 
@@ -53,6 +55,16 @@ while True:
             .expect("a server");
         outside.server = Some(server);
         outside
+    }
+
+    fn listen(&self, port: u16) -> std::net::TcpListener {
+        let namespace = std::fs::File::open(format!("/run/netns/{}", self.namespace));
+        let listen = move || {
+            rustix::thread::move_into_link_name_space(namespace?.as_fd(), None)?;
+            std::net::TcpListener::bind(("0.0.0.0", port))
+        };
+        let listener = std::thread::spawn(listen).join().expect("joined");
+        listener.expect("a listener")
     }
 }
 

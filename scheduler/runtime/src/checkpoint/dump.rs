@@ -281,17 +281,11 @@ fn keep_temporary_files(target: &CriuTarget, archives: Option<&TmpfsArchives>) -
     })
 }
 
-/// Empties the work directory. `recreate_dir` reads the mount table, which is long on a full host.
-fn clear_work_dir(work: &Path) -> Result<()> {
-    let remove_files = || fs::read_dir(work)?.try_for_each(|entry| fs::remove_file(entry?.path()));
-    remove_files().or_else(|_| recreate_dir(work))
-}
-
 /// Refuses processes that cannot be dumped, and saves what CRIU would lose.
 /// Returns no freezer if CRIU can use the real freezer cgroup.
 #[tracing::instrument(name = "survey", level = "debug", skip_all)]
 fn prepare_dump(target: &CriuTarget) -> Result<(Survey, Option<CriuFreezer>)> {
-    clear_work_dir(&target.bundle.join(WORK_DIR))?;
+    recreate_dir(&target.bundle.join(WORK_DIR))?;
     wait_for_held_processes(target);
     let pids = target.cgroups.list_processes(&target.record.cgroup)?;
     vfork::refuse_waiting_thread(&pids)?;

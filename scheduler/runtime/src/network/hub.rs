@@ -2,10 +2,10 @@
 //! namespace of the group's claim. The hub forwards what the group's networks allow, and has the
 //! route of an ordinary sandbox to the outside.
 //!
-//! `Containers::claim_group` is the only caller.
+//! `Groups::claim` is the only caller.
 
 use super::netns;
-use super::tools::run_with_input;
+use super::tools::{run_ip_inside, run_nft_inside};
 use crate::error::{Context, Result, blocking};
 use std::fmt::Write;
 use std::fs;
@@ -59,18 +59,16 @@ impl Hub<'_> {
         if self.list_linked().next().is_none() {
             return Ok(());
         }
-        let (name, rules) = (name_namespace(self.path), self.build_rules());
-        run_batch(name.clone(), self.build_links()).await?;
+        let (hub, rules) = (self.path.to_owned(), self.build_rules());
+        run_batch(hub.clone(), self.build_links()).await?;
         let mut rest = JoinSet::new();
         for owner in self.list_linked() {
-            let spoke = name_namespace(&locate_spoke(self.path, owner));
+            let spoke = locate_spoke(self.path, owner);
             rest.spawn(run_batch(spoke, self.build_spoke(owner)));
         }
-        rest.spawn(async move {
-            let nft = ["netns", "exec", &name, "nft", "-f", "-"];
-            let set = run_with_input("setting the rules of a group", "ip", &nft, &rules);
-            set.await.map(drop)
-        });
+        rest.spawn(
+            async move { run_nft_inside(&hub, "setting the rules of a group", &rules).await },
+        );
         rest.join_all().await.into_iter().collect()
     }
 
@@ -155,8 +153,6 @@ impl Hub<'_> {
     }
 }
 
-async fn run_batch(namespace: String, lines: String) -> Result<()> {
-    let ip = ["-n", &namespace, "-batch", "-"];
-    let linked = run_with_input("linking the services of a group", "ip", &ip, &lines);
-    linked.await.map(drop)
+async fn run_batch(namespace: PathBuf, lines: String) -> Result<()> {
+    run_ip_inside(&namespace, "linking the services of a group", &lines).await
 }

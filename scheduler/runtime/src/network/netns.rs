@@ -4,12 +4,13 @@
 //!
 //! `Resources` and `nat` create namespaces; `init_client` connects to init through one.
 
+use crate::command::spawn;
 use crate::error::{Context, Result, SandboxError, blocking};
-use crate::mount_table::is_mounted;
+use crate::mount_table::detach_all;
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
-use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
+use rustix::mount::{MountFlags, MountPropagationFlags};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags};
 use std::fs;
 use std::io;
@@ -18,6 +19,7 @@ use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::net::{TcpSocket, TcpStream};
+use tokio::process::{Child, Command};
 
 const CONNECT_TIME: Duration = Duration::from_secs(10);
 
@@ -36,13 +38,16 @@ pub(crate) fn run_on_new_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send
     })
 }
 
+pub(super) fn open(path: &Path) -> Result<fs::File> {
+    fs::File::open(path).context(|| format!("cannot open the network namespace {}", path.display()))
+}
+
 /// Runs work inside a network namespace.
 pub(crate) fn run_inside<T: Send>(
     path: &Path,
     work: impl FnOnce() -> Result<T> + Send,
 ) -> Result<T> {
-    let namespace = fs::File::open(path)
-        .context(|| format!("cannot open the network namespace {}", path.display()))?;
+    let namespace = open(path)?;
     run_on_new_thread(move || {
         rustix::thread::move_into_link_name_space(
             namespace.as_fd(),
@@ -51,6 +56,21 @@ pub(crate) fn run_inside<T: Send>(
         .context(|| "cannot enter the sandbox's network namespace".into())?;
         work()
     })
+}
+
+/// Starts a program inside a network namespace, for [`crate::command::wait`].
+///
+/// A child inherits the namespace of its thread. `pre_exec` would fork the whole daemon.
+pub(crate) async fn spawn_inside(path: &Path, what: &str, mut command: Command) -> Result<Child> {
+    let (path, what) = (path.to_owned(), what.to_owned());
+    let tokio = tokio::runtime::Handle::current();
+    blocking(move || {
+        run_inside(&path, || {
+            let _context = tokio.enter();
+            spawn(&what, &mut command)
+        })
+    })
+    .await
 }
 
 /// Makes the directory of namespaces a shared mount, as `ip netns` does before its first namespace.
@@ -124,10 +144,7 @@ fn enter_new_namespace() -> Result<()> {
 
 /// Removes a namespace from `path`. It ends with its last process.
 pub(crate) fn remove(path: &Path) -> Result<()> {
-    while is_mounted(path)? {
-        rustix::mount::unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
-            .context(|| format!("cannot unmount {}", path.display()))?;
-    }
+    detach_all(path)?;
     match fs::remove_file(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => {
             Err(e).context(|| format!("cannot remove {}", path.display()))

@@ -16,6 +16,9 @@ const DNS: &str = "meta l4proto { tcp, udp } th dport 53";
 const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
 /// The port in its router at which all TCP of a filtered sandbox arrives.
 pub(super) const FILTER_PORT: u16 = 7424;
+/// The sets in the host's table: all links of a daemon, and those that may reach private networks.
+pub(super) const ALL_LINKS: &str = "links";
+pub(super) const PRIVATE_LINKS: &str = "private_links";
 
 /// The facts about the host on which the rules of its routers depend.
 #[derive(Clone, PartialEq, Eq)]
@@ -43,12 +46,12 @@ impl HostFacts {
 
     /// Counts the rules of [`build_host_rules`]. A table with another number is replaced.
     pub(super) fn count_host_rules(&self) -> usize {
-        9 + self.name_servers.len()
+        10 + 2 * self.name_servers.len()
     }
 }
 
 /// Removes a table, whether it exists or not.
-pub(super) fn build_removal(table: &str) -> String {
+fn build_removal(table: &str) -> String {
     format!("add table ip {table}\ndelete table ip {table}\n")
 }
 
@@ -148,39 +151,43 @@ pub(super) fn build_filter_rules(closed: &[Ipv4Net]) -> String {
 
 /// Translates the router's address to the host's. Also closes those addresses of the host that the
 /// router does not know yet, and forbidden addresses that the host has made of public addresses.
-pub(super) fn build_host_rules(
-    table: &str,
-    link: &str,
-    network: Network,
-    host: &HostFacts,
-) -> String {
-    let forbidden = join_ranges(&list_forbidden(network, host));
+pub(super) fn build_host_rules(table: &str, host: &HostFacts) -> String {
+    let unreachable = join_ranges(&list_forbidden(Network::PrivateNat, host));
+    let forbidden = join_ranges(&list_forbidden(Network::Nat, host));
+    let from = format!("iifname @{ALL_LINKS}");
+    let to = format!("oifname @{ALL_LINKS}");
+    // With both protocols in one rule, `nft` could not load its own listing again.
     let allow = |server| {
-        let query = "meta l4proto { tcp, udp } ct original proto-dst 53";
-        format!(r#"iifname "{link}" ct original ip daddr {server} {query} accept"#)
+        ["tcp", "udp"].map(|protocol| {
+            let query = format!("meta l4proto {protocol} ct original proto-dst 53");
+            format!("{from} ct original ip daddr {server} {query} accept")
+        })
     };
-    let name_servers = Vec::from_iter(host.name_servers.iter().map(allow)).join("\n");
+    let name_servers = Vec::from_iter(host.name_servers.iter().flat_map(allow)).join("\n");
     let removal = build_removal(table);
     format!(
         r#"{removal}table ip {table} {{
+            set {ALL_LINKS} {{ type ifname; }}
+            set {PRIVATE_LINKS} {{ type ifname; }}
             chain host {{
                 type filter hook input priority 0
-                iifname "{link}" ct state established,related accept
-                iifname "{link}" drop
+                {from} ct state established,related accept
+                {from} drop
             }}
             chain through {{
                 type filter hook forward priority 0
-                iifname "{link}" {CLAMP_MSS}
-                oifname "{link}" {CLAMP_MSS}
-                iifname "{link}" oifname "{LINK_PREFIX}*" drop
+                {from} {CLAMP_MSS}
+                {to} {CLAMP_MSS}
+                {from} oifname "{LINK_PREFIX}*" drop
                 {name_servers}
-                iifname "{link}" ip daddr {{ {forbidden} }} drop
-                oifname "{link}" ct state established,related accept
-                oifname "{link}" drop
+                {from} ip daddr {{ {unreachable} }} drop
+                {from} iifname != @{PRIVATE_LINKS} ip daddr {{ {forbidden} }} drop
+                {to} ct state established,related accept
+                {to} drop
             }}
             chain out {{
                 type nat hook postrouting priority 100
-                iifname "{link}" masquerade
+                {from} masquerade
             }}
         }}
         "#
@@ -197,14 +204,16 @@ mod tests {
         let host = HostFacts::new(&[], LinkRange::default(), vec![server], &[]);
         for network in [Network::Nat, Network::PrivateNat] {
             assert!(list_closed(network, &host).contains(&Ipv4Net::from(server)));
-            for rules in [
-                build_router_rules(network, &host),
-                build_host_rules("t", "l", network, &host),
+            for (rules, count) in [
+                (build_router_rules(network, &host), 1),
+                (build_host_rules("t", &host), 2),
             ] {
                 let forward = rules.split_once("chain through").unwrap().1.lines();
                 let lines = Vec::from_iter(forward.filter(|line| line.contains("168.63.129.16")));
-                assert_eq!(lines.len(), 2, "{rules}");
-                assert!(lines[0].ends_with(" 53 accept") && lines[1].ends_with(" drop"));
+                assert_eq!(lines.len(), 2 * count, "{rules}");
+                let (accepts, drops) = lines.split_at(count);
+                assert!(accepts.iter().all(|line| line.ends_with(" 53 accept")));
+                assert!(drops.iter().all(|line| line.ends_with(" drop")));
             }
         }
     }
@@ -213,8 +222,11 @@ mod tests {
     fn count_of_host_rules_equals_their_text() {
         for servers in [vec![], vec![Ipv4Addr::new(192, 0, 2, 1)]] {
             let host = HostFacts::new(&[], LinkRange::default(), servers, &[]);
-            let rules = build_host_rules("t", "l", Network::Nat, &host);
-            let count = rules.lines().filter(|line| line.contains("ifname")).count();
+            let rules = build_host_rules("t", &host);
+            let count = rules
+                .lines()
+                .filter(|line| line.contains("ifname @"))
+                .count();
             assert_eq!(count, host.count_host_rules());
         }
     }

@@ -1,9 +1,9 @@
 //! The two links of a microVM: one to its router, and one on which only the daemon and the guest's
 //! agent talk. That one lies in the sandbox's own network namespace, which leads nowhere.
 
-use super::nat::{INNER_MAC, Route};
+use super::nat::{INNER_END, Route};
 use super::netns;
-use super::tools::run_with_input;
+use super::tools::run_ip_inside;
 use crate::config::Network;
 use crate::error::{Context, Result, blocking};
 use crate::resources::record::Record;
@@ -22,7 +22,7 @@ const SO_NETNS_COOKIE: i32 = 71;
 
 pub(crate) struct Tap {
     pub(crate) device: File,
-    pub(crate) guest_mac: &'static str,
+    pub(crate) guest_mac: String,
 }
 
 /// Returns the outer link, and then the agent's. Without a network, the first one stays down.
@@ -31,27 +31,16 @@ pub(crate) async fn open_links(record: &Record) -> Result<[Tap; 2]> {
         Network::None => record.netns.clone(),
         Network::Nat | Network::PrivateNat => Route::new(record).router_path,
     };
-    let outer = open_tap(outside, "inner", INNER_MAC).await?;
-    let control = open_tap(record.netns.clone(), "control", CONTROL_MAC).await?;
+    let outer = open_tap(outside, "inner", INNER_END.format_mac()).await?;
+    let control = open_tap(record.netns.clone(), "control", CONTROL_MAC.into()).await?;
     let lines = format!(
         "link set control address {CONTROL_MAC} arp off up\naddr add {HOST_ADDRESS}/30 dev control\n"
     );
-    let namespace = record
-        .netns
-        .file_name()
-        .unwrap_or_default()
-        .to_string_lossy();
-    run_with_input(
-        "linking a microVM",
-        "ip",
-        &["-n", &namespace, "-batch", "-"],
-        &lines,
-    )
-    .await?;
+    run_ip_inside(&record.netns, "linking a microVM", &lines).await?;
     Ok([outer, control])
 }
 
-async fn open_tap(namespace: PathBuf, name: &'static str, guest_mac: &'static str) -> Result<Tap> {
+async fn open_tap(namespace: PathBuf, name: &'static str, guest_mac: String) -> Result<Tap> {
     let open = move || -> io::Result<Tap> {
         let device = File::options()
             .read(true)

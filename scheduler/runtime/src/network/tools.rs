@@ -1,9 +1,11 @@
 //! Runs `ip`, `nft` and `iptables`.
 
-use crate::command::{ERROR_TAIL_BYTES, run, tail};
+use super::netns;
+use crate::command::{ERROR_TAIL_BYTES, spawn, tail, wait};
 use crate::error::{Context, Result, SandboxError};
 use std::fs;
 use std::io::{self, Read, Seek, Write};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
@@ -23,16 +25,47 @@ pub(super) async fn run_with_input(
     args: &[&str],
     input: &str,
 ) -> Result<String> {
-    let no_file = || "cannot use a file in memory".to_owned();
-    // Of a pipe, `run` keeps only the end.
-    let mut stdout = open_text("").context(no_file)?;
     let mut command = Command::new(program);
+    command.args(args);
+    run_program(None, what, command, input).await
+}
+
+/// Gives commands to `ip` in a network namespace. `ip -n` would first copy all mounts of the host.
+pub(super) async fn run_ip_inside(namespace: &Path, what: &str, lines: &str) -> Result<()> {
+    let mut ip = Command::new("ip");
+    ip.args(["-batch", "-"]);
+    run_program(Some(namespace), what, ip, lines)
+        .await
+        .map(drop)
+}
+
+/// Gives rules to `nft` in a network namespace.
+pub(super) async fn run_nft_inside(namespace: &Path, what: &str, rules: &str) -> Result<()> {
+    let mut nft = Command::new("nft");
+    nft.args(["-f", "-"]);
+    run_program(Some(namespace), what, nft, rules)
+        .await
+        .map(drop)
+}
+
+async fn run_program(
+    namespace: Option<&Path>,
+    what: &str,
+    mut command: Command,
+    input: &str,
+) -> Result<String> {
+    let no_file = || "cannot use a file in memory".to_owned();
+    // Of a pipe, `wait` keeps only the end.
+    let mut stdout = open_text("").context(no_file)?;
     command
-        .args(args)
         .stdin(open_text(input).context(no_file)?)
         .stdout(stdout.try_clone().context(no_file)?)
         .stderr(Stdio::piped());
-    let output = run(what, &mut command, TIME_LIMIT).await?;
+    let child = match namespace {
+        Some(path) => netns::spawn_inside(path, what, command).await?,
+        None => spawn(what, &mut command)?,
+    };
+    let output = wait(what, child, TIME_LIMIT).await?;
     if !output.status.success() {
         return Err(SandboxError::Command {
             what: what.to_owned(),

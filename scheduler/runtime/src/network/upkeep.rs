@@ -7,13 +7,14 @@ use super::changes::Changes;
 use super::firewall::nftables::Ruleset;
 use super::firewall::{NetworkProblem, find_problems, iptables};
 use super::host_routes::{HostRoutes, list_sandbox_links};
+use super::host_table::HostTable;
 use super::nat::{CLAIMS_DIR, Route};
 use super::resolver::Resolver;
 use super::router::Router;
 use super::rules::{HostFacts, build_filter_rules, build_router_rules, list_closed};
 use super::{forwarding, resolv_conf};
 use crate::config::{Network, RuntimeConfig, SandboxName};
-use crate::error::{Result, SandboxError};
+use crate::error::{Result, SandboxError, blocking};
 use crate::link_range::LinkRange;
 use crate::resources::record::{Record, Records};
 use ipnet::Ipv4Net;
@@ -27,7 +28,8 @@ use tokio::sync::Mutex as AsyncMutex;
 
 /// How often the task looks for the kernel's notices of changes.
 const TICK: Duration = Duration::from_secs(1);
-/// Legacy iptables, sysctls and `resolv.conf` change without a notice.
+/// Legacy iptables, sysctls and `resolv.conf` change without a notice, and elements of sets without
+/// one that counts.
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 
 /// Empty once its sandbox is disconnected, so that a repair under way brings nothing back.
@@ -37,14 +39,15 @@ pub(crate) struct Networks {
     range: LinkRange,
     private_ranges: Vec<Ipv4Net>,
     routes: Mutex<BTreeMap<SandboxName, SharedRoute>>,
-    /// Held during a change of the settings that all routes share.
-    changing_host: AsyncMutex<()>,
+    changes: Arc<Mutex<Changes>>,
+    /// Also held during a change of the other settings that all routes share.
+    table: AsyncMutex<HostTable>,
     problems: Mutex<Vec<NetworkProblem>>,
 }
 
 struct ServedRoute {
     route: Route,
-    /// The facts behind the rules, if this daemon has set them.
+    /// The facts behind the router's rules, if this daemon has set them.
     facts: Option<HostFacts>,
     resolver: Option<Resolver>,
     is_filtered: bool,
@@ -62,8 +65,8 @@ impl ServedRoute {
         }
     }
 
-    /// Supplies the rules and the resolver, where they are missing or outdated.
-    async fn complete(&mut self, facts: &HostFacts, ruleset: &Ruleset) -> Result<()> {
+    /// Supplies the router's rules and the resolver, where they are missing or outdated.
+    async fn complete(&mut self, facts: &HostFacts) -> Result<()> {
         if self.is_filtered && self.router.is_none() {
             self.router = Some(Router::open(self.route.router_path.clone()).await?.into());
         }
@@ -77,10 +80,7 @@ impl ServedRoute {
                 None => build_router_rules(self.route.network, facts),
             };
             self.route.set_router_rules(&rules).await?;
-            self.route.set_host_rules(facts).await?;
             self.facts = Some(facts.clone());
-        } else if ruleset.count_rules(&self.route.table) != facts.count_host_rules() {
-            self.route.set_host_rules(facts).await?;
         }
         if self.resolver.is_none() {
             self.resolver =
@@ -93,21 +93,21 @@ impl ServedRoute {
 impl Networks {
     /// Adopts the routes of an earlier daemon, and starts the task. It ends with the result.
     pub(crate) async fn start(config: &RuntimeConfig, records: &Records) -> Result<Arc<Self>> {
+        let names = records.names()?;
+        let readable = names.iter().filter_map(|name| records.get(name).ok());
+        let connected = Vec::from_iter(readable.filter(|record| record.network != Network::None));
+        let routes = connected.iter().map(Route::new);
+        let links = routes.map(|route| (route.link, route.network)).collect();
         let this = Arc::new(Self {
             range: config.link_range,
             private_ranges: config.private_ranges.clone(),
             routes: Mutex::default(),
-            changing_host: AsyncMutex::default(),
+            changes: Arc::new(Changes::subscribe(config.link_range)?.into()),
+            table: HostTable::adopt(&config.run_dir, links).await.into(),
             problems: Mutex::default(),
         });
-        for record in records
-            .names()?
-            .iter()
-            .filter_map(|name| records.get(name).ok())
-        {
-            if record.network != Network::None {
-                this.insert(&record, ServedRoute::new(&record));
-            }
+        for record in &connected {
+            this.insert(record, ServedRoute::new(record));
         }
         this.repair_and_report().await;
         tasks::spawn(keep_repairing(Arc::downgrade(&this)));
@@ -116,12 +116,18 @@ impl Networks {
 
     /// Connects the network namespace of a sandbox to the outside.
     pub(crate) async fn connect(&self, record: &Record) -> Result<()> {
-        let (host, mut served) = (HostRoutes::read().await?, ServedRoute::new(record));
+        let host = self.read_routes(LONGEST_PAUSE).await?;
+        let facts = self.gather_facts(&host);
+        let mut served = ServedRoute::new(record);
         served.route.create(self.range, &host).await?;
-        served
-            .complete(&self.gather_facts(&host), &Ruleset::default())
-            .await?;
-        self.open_host().await?;
+        served.complete(&facts).await?;
+        let route = &served.route;
+        let mut table = self.table.lock().await;
+        if table.add(&route.link, route.network, &facts).await? {
+            // This is the first sandbox, or the firewall has been reloaded.
+            open_iptables(&iptables::read_filters().await).await?;
+        }
+        forwarding::enable(Path::new(CLAIMS_DIR))?;
         self.insert(record, served);
         Ok(())
     }
@@ -132,8 +138,14 @@ impl Networks {
         if let Some(served) = served {
             *served.lock().await = None;
         }
-        Route::new(record).remove().await?;
-        let _changing = self.changing_host.lock().await;
+        let route = Route::new(record);
+        route.remove().await?;
+        let mut table = self.table.lock().await;
+        table.remove(&route.link).await?;
+        route.release_addresses(self.range);
+        if !table.is_empty() {
+            return Ok(());
+        }
         if list_sandbox_links()?.is_empty() {
             for filter in iptables::read_filters().await {
                 if let Err(e) = filter.remove_own_rules().await {
@@ -158,6 +170,16 @@ impl Networks {
         self.routes.lock().insert(record.name.clone(), shared);
     }
 
+    async fn read_routes(&self, max_age: Duration) -> Result<Arc<HostRoutes>> {
+        let changes = self.changes.clone();
+        blocking(move || changes.lock().read_routes(max_age)).await
+    }
+
+    /// Leaves the notices for the next call if the routes are being read.
+    fn take_changes(&self) -> bool {
+        (self.changes.try_lock()).is_some_and(|mut changes| changes.take())
+    }
+
     fn gather_facts(&self, host: &HostRoutes) -> HostFacts {
         let name_servers = resolv_conf::list_remote_servers();
         HostFacts::new(&host.own, self.range, name_servers, &self.private_ranges)
@@ -165,14 +187,12 @@ impl Networks {
 
     /// Makes the host forward for sandboxes. Returns its iptables as they were before.
     async fn open_host(&self) -> Result<Vec<iptables::Filter>> {
-        let _changing = self.changing_host.lock().await;
+        let table = self.table.lock().await;
         let filters = iptables::read_filters().await;
         // The last sandbox may have gone during a repair.
-        if !list_sandbox_links()?.is_empty() {
+        if !table.is_empty() {
             forwarding::enable(Path::new(CLAIMS_DIR))?;
-            for filter in &filters {
-                filter.add_own_rules().await?;
-            }
+            open_iptables(&filters).await?;
         }
         Ok(filters)
     }
@@ -194,18 +214,20 @@ impl Networks {
         if routes.is_empty() {
             return Ok(Vec::new());
         }
-        let host = HostRoutes::read().await?;
+        let host = self.read_routes(Duration::ZERO).await?;
+        let facts = self.gather_facts(&host);
+        let mut failure = self.table.lock().await.repair(&facts).await.err();
         // Rules of others that `nft` cannot list must not stop the repair of ours.
-        let (ruleset, mut failure) = match Ruleset::read().await {
-            Ok(ruleset) => (ruleset, None),
-            Err(e) => (Ruleset::default(), Some(e)),
-        };
-        let (facts, links) = (self.gather_facts(&host), list_sandbox_links()?);
+        let ruleset = Ruleset::read().await.unwrap_or_else(|e| {
+            failure.get_or_insert(e);
+            Ruleset::default()
+        });
+        let links = list_sandbox_links()?;
         for shared in routes {
             // After a reboot, a record has no link.
             if let Some(served) = shared.lock().await.as_mut()
                 && links.contains(&served.route.link)
-                && let Err(e) = served.complete(&facts, &ruleset).await
+                && let Err(e) = served.complete(&facts).await
             {
                 failure = Some(e);
             }
@@ -217,6 +239,13 @@ impl Networks {
     }
 }
 
+async fn open_iptables(filters: &[iptables::Filter]) -> Result<()> {
+    for filter in filters {
+        filter.add_own_rules().await?;
+    }
+    Ok(())
+}
+
 fn describe_failure(error: &SandboxError) -> NetworkProblem {
     NetworkProblem {
         cause: format!("the network of sandboxes cannot be kept up: {error}"),
@@ -225,7 +254,7 @@ fn describe_failure(error: &SandboxError) -> NetworkProblem {
 }
 
 async fn keep_repairing(networks: Weak<Networks>) {
-    let (changes, mut due) = (Changes::subscribe(), Instant::now());
+    let mut due = Instant::now();
     loop {
         tokio::time::sleep(TICK).await;
         let Some(networks) = networks.upgrade() else {
@@ -233,7 +262,7 @@ async fn keep_repairing(networks: Weak<Networks>) {
         };
         if networks.routes.lock().is_empty() {
             networks.problems.lock().clear();
-        } else if changes.take() || Instant::now() >= due {
+        } else if networks.take_changes() || Instant::now() >= due {
             let began = Instant::now();
             networks.repair_and_report().await;
             drop(networks);

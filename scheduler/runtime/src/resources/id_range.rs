@@ -46,7 +46,7 @@ impl IdRange {
 
     /// Releases the range of the sandbox with this directory. Its processes must have ended.
     pub(crate) fn release(owner: &Path) {
-        claims::release(Path::new(CLAIMS_DIR), owner);
+        claims::release(Path::new(CLAIMS_DIR), owner, RANGES);
     }
 
     /// Returns the host's id of root inside.

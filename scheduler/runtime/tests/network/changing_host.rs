@@ -31,7 +31,7 @@ s = _socket.socket(2, 2); s.settimeout(60); s.connect(("10.77.0.1", 53))
 for question in b"\x3fa", b"\4test\0\0\xfc\0\1": s.send(b"id\1\0\0\1" + bytes(6) + question)
 print(s.recv(512)[3] & 15)'"#;
 /// Prints the segment size of a connection to the outside.
-const CONNECT: &str = r#"python3 -Sc 'import _socket
+pub(super) const CONNECT: &str = r#"python3 -Sc 'import _socket
 s = _socket.socket(); s.settimeout(1); s.connect(("198.51.100.2", 8000))
 print(s.getsockopt(6, 2))'"#;
 
@@ -63,7 +63,7 @@ impl Drop for NameServer {
 }
 
 /// Returns whether this is the test's run in its own namespaces. Otherwise makes that run.
-fn enter_own_network() -> bool {
+pub(super) fn enter_own_network() -> bool {
     if std::env::var_os(ALONE).is_none() {
         run_alone(std::thread::current().name().expect("the test's name"));
         return false;
@@ -75,7 +75,7 @@ fn enter_own_network() -> bool {
     true
 }
 
-fn with_network() -> SandboxSpec {
+pub(super) fn with_network() -> SandboxSpec {
     SandboxSpec {
         network: Network::Nat,
         ..common::spec()
@@ -83,7 +83,7 @@ fn with_network() -> SandboxSpec {
 }
 
 /// Replaces the host's runtime by one on the records in `run_dir`.
-async fn restart(host: &mut Host, run_dir: &str, link_range: LinkRange) {
+pub(super) async fn restart(host: &mut Host, run_dir: &str, link_range: LinkRange) {
     let dir = host.dir.path();
     let config = RuntimeConfig {
         cgroup_parent: host.cgroup_parent.clone(),

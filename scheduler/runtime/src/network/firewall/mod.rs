@@ -11,7 +11,7 @@ pub(super) mod nftables;
 use self::chains::Connection;
 use self::nftables::Ruleset;
 use super::host_routes::HostRoutes;
-use crate::error::Result;
+use crate::error::{Result, blocking};
 use crate::link_range::{LINK_PREFIX, LinkRange};
 
 /// A reason why sandboxes do not reach the outside.
@@ -24,7 +24,8 @@ pub struct NetworkProblem {
 /// Lists the chains of this host's firewall that would drop the connections of sandboxes. It
 /// changes nothing, and sends no packet.
 pub async fn check_firewall(range: LinkRange) -> Result<Vec<NetworkProblem>> {
-    let (ruleset, routes) = (Ruleset::read().await?, HostRoutes::read().await?);
+    let ruleset = Ruleset::read().await?;
+    let routes = blocking(move || HostRoutes::read(range)).await?;
     Ok(find_problems(
         &ruleset,
         &iptables::read_filters().await,

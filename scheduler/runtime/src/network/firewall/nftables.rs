@@ -28,12 +28,6 @@ impl Ruleset {
             .await
     }
 
-    /// Counts the rules in a table of the family `ip`.
-    pub(crate) fn count_rules(&self, table: &str) -> usize {
-        let chains = self.tables.get(&format!("ip {table}"));
-        chains.map_or(0, |chains| chains.values().map(Vec::len).sum())
-    }
-
     fn parse(json: &str) -> serde_json::Result<Self> {
         let (document, mut ruleset) = (serde_json::from_str::<Value>(json)?, Self::default());
         for (kind, item) in as_list(&document["nftables"])

@@ -45,8 +45,9 @@ pub(crate) fn measure(options: &Options, stop: &AtomicBool) -> Result<Value> {
     let (mut exec, mut runc, mut create) = <(Timings, Timings, Timings)>::default();
 
     eprintln!("commands");
-    host.create("api");
+    // runc knows the filter of system calls only for a daemon's first container.
     let (program, plain) = (find_runc()?, id_of(&host.create("plain")));
+    host.create("api");
     let root = host.state().join("run/runc").display().to_string();
     for _ in rounds(options.execs) {
         exec.measure(|| run_turn(&api, "api", &["/bin/true"]))?;

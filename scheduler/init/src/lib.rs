@@ -25,6 +25,9 @@ pub const PORT_VARIABLE: &str = "TIDEPOOL_INIT_PORT";
 /// If init starts with this variable, its standard output is the socket on which it listens. In a
 /// microVM, that socket lies in a network namespace that the sandbox's firewall does not reach.
 pub const LISTENER_VARIABLE: &str = "TIDEPOOL_LISTENS_ON_STDOUT";
+/// If init starts with this argument and `CAP_SYS_ADMIN`, it first loads the filter of system calls
+/// in its next argument, and gives that capability up.
+pub const CONFINE_ARGUMENT: &str = "confine";
 /// A capability that has no effect in a user namespace. Init has it and jobs do not, so the kernel
 /// lets no job look into init's memory.
 pub const SHIELD_CAPABILITY: u32 = 35;

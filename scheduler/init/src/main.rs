@@ -10,6 +10,7 @@
 //! As a job, the same program is the tool for file requests: see [`files`] and [`ssh`]. It is also
 //! the [`parent`] of every other job, and looks after the program of a [`service`].
 
+mod confine;
 mod connection;
 mod files;
 mod freezes;
@@ -31,11 +32,12 @@ use std::os::fd::AsFd;
 use std::process::ExitCode;
 use tidepool_init::message::Setup;
 use tidepool_init::wire::Message;
-use tidepool_init::{LISTENER_VARIABLE, PORT, PORT_VARIABLE};
+use tidepool_init::{CONFINE_ARGUMENT, LISTENER_VARIABLE, PORT, PORT_VARIABLE};
 
 const EXIT_BAD_SETUP: u8 = 64;
 const EXIT_CANNOT_DETACH_STDIO: u8 = 65;
 const EXIT_CANNOT_LISTEN: u8 = 66;
+const EXIT_CANNOT_CONFINE: u8 = 67;
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1);
@@ -43,6 +45,10 @@ fn main() -> ExitCode {
         Some("files") => {
             let arguments = Vec::from_iter(arguments);
             return ssh::run(&arguments).unwrap_or_else(|| files::run(&arguments));
+        }
+        Some(CONFINE_ARGUMENT) => {
+            let Err(_) = confine::run(&arguments.next().unwrap_or_default());
+            return ExitCode::from(EXIT_CANNOT_CONFINE);
         }
         Some("parent") => parent::run(),
         Some("supervise") => {

@@ -89,6 +89,7 @@ pub use container::builds::{MemoryMount, MemorySource};
 pub use container::call_watch::CallWatch;
 pub use container::containers::{Capabilities, Containers, Created, State};
 pub use container::dumps::Dump;
+pub use container::groups::Groups;
 pub use container::restores::RestoreWarnings;
 pub use container::spares::SpareContainer;
 pub use error::{Result, SandboxError};

@@ -1,5 +1,6 @@
 //! Tests with real containers. They need root, runc and CRIU.
 
+mod call_filters;
 mod checkpoint;
 mod checkpoint_repairs;
 mod common;

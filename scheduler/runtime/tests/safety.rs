@@ -26,6 +26,8 @@ print(libc.unshare(0x10000000), ctypes.get_errno(), libc.mount(b"x", b"/tmp", b"
 #[tokio::test(flavor = "multi_thread")]
 async fn dangerous_system_call_is_refused_and_io_uring_is_absent() {
     let host = Host::new().await;
+    // In the second container, init loads the filter that runc has compiled for the first one.
+    host.sandbox("first").await;
     let (_, client) = host.sandbox("calls").await;
     let (nosys, noaf, perm) = (libc::ENOSYS, libc::EAFNOSUPPORT, libc::EPERM);
     // Line 1: io_uring (three calls), clone3, `AF_ALG` and `AF_VSOCK`.

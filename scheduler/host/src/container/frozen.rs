@@ -284,7 +284,12 @@ impl CaptureContext<'_> {
         if layout.group.is_some() {
             let dir = shared.insert(StagingDir::create(&host.staging_dir, "dump.")?);
             let names = Vec::from_iter(members.iter().map(|own| own.name.clone()));
-            if let Err(e) = host.runtime.save_connections(&names, dir.path()).await {
+            if let Err(e) = host
+                .runtime
+                .groups()
+                .save_connections(&names, dir.path())
+                .await
+            {
                 return self.accept_failure(e, None).map(Err);
             }
         }
@@ -305,7 +310,12 @@ impl CaptureContext<'_> {
         if users.is_empty() {
             return Ok(());
         }
-        self.sandbox.host.runtime.check_volumes(users).await
+        self.sandbox
+            .host
+            .runtime
+            .groups()
+            .check_volumes(users)
+            .await
     }
 
     /// Returns the reason of a failed dump if the turn goes on with its files, or else the error.

@@ -171,7 +171,7 @@ impl<'a> Starter<'a> {
             let limit = spec.disk_bytes.unwrap_or(self.host.limits.disk_bytes);
             self.host.disks.create_disk(dir, limit).await?;
             std::fs::create_dir_all(dir.upper()).context("making the files of a group")?;
-            self.host.runtime.claim_group(name, spec).await?;
+            self.host.runtime.groups().claim(name, spec).await?;
         }
         self.list_starters(is_new)
     }
@@ -219,11 +219,8 @@ impl<'a> Starter<'a> {
         let members = self.collect_members(join_all(restores).await)?;
         if let Some(group) = &staged.group {
             let names = Vec::from_iter(members.iter().map(|member| member.name.clone()));
-            (self
-                .host
-                .runtime
-                .rebuild_connections(&names, group.shared.path()))
-            .await?;
+            let groups = self.host.runtime.groups();
+            (groups.rebuild_connections(&names, group.shared.path())).await?;
         }
         Ok(members)
     }

@@ -3,7 +3,6 @@
 use super::containers::Containers;
 use crate::config::{Layers, SandboxName, SandboxSpec};
 use crate::container::call_watch::CallWatch;
-use crate::container::oci_config::UserNamespace;
 use crate::error::{Context, Result, blocking};
 use crate::files::{read_json, write_unsynced};
 use crate::init_client::setup::pipe_setup;
@@ -50,9 +49,8 @@ impl Containers {
         mounts: Vec<MemoryMount>,
     ) -> Result<CallWatch> {
         let create = async {
-            let record = self
-                .create_resources(name, spec, layers, UserNamespace::Host)
-                .await?;
+            // The OCI runtime loads the filter, which differs from that of sandboxes.
+            let record = self.create_resources(name, spec, layers, None).await?;
             let (own_record, own_spec, bundle) = (
                 record.clone(),
                 spec.clone(),

@@ -1,9 +1,11 @@
 //! The life of a container: create, start, freeze, find and destroy it.
 
+use super::call_filters::{CallFilters, CompiledFilter, check_init};
 use super::cgroup_view;
 use super::device_rules::DeviceRules;
+use super::groups::Groups;
 use super::oci_config::{self, UserNamespace};
-use super::runc::{ContainerState, Runc};
+use super::runc::Runc;
 use crate::checkpoint::{self, Criu, CriuTarget, TrackedMemory, WaitingWorkers};
 use crate::config::{Layers, SandboxName, SandboxSpec};
 use crate::error::{Context, Result, SandboxError, blocking};
@@ -11,7 +13,6 @@ use crate::files::write_unsynced;
 use crate::init_client::InitClient;
 use crate::init_client::setup::pipe_setup;
 use crate::network::netns;
-use crate::processes::has_ended;
 use crate::programs;
 use crate::resources::Resources;
 use crate::resources::cgroup_move::ExpectedMove;
@@ -87,6 +88,7 @@ pub struct Containers {
     pub(super) waiting_workers: WaitingWorkers,
     memory: TrackedMemory,
     pub(super) device_rules: Arc<DeviceRules>,
+    pub(super) call_filters: Arc<CallFilters>,
     capabilities: Capabilities,
 }
 
@@ -110,6 +112,7 @@ impl Containers {
             waiting_workers: WaitingWorkers::default(),
             memory: TrackedMemory::default(),
             device_rules: Arc::default(),
+            call_filters: Arc::default(),
             runc: Runc::open(config)?,
             resources,
             capabilities,
@@ -126,6 +129,11 @@ impl Containers {
     /// Returns the owner of the parts that containers have in common with other sandboxes.
     pub fn resources(&self) -> &Resources {
         &self.resources
+    }
+
+    /// Returns the owner of the work on all containers of a group.
+    pub fn groups(&self) -> Groups<'_> {
+        Groups(&self.resources)
     }
 
     /// Returns the versions of this host's programs.
@@ -145,9 +153,8 @@ impl Containers {
     ) -> Result<Created> {
         let create = async {
             let is_new = fs::read_dir(&layers.upper).is_ok_and(|mut all| all.next().is_none());
-            let record = self
-                .create_resources(name, spec, layers, UserNamespace::Host)
-                .await?;
+            let filter = self.call_filters.find(spec, self.resources.init_digest());
+            let record = self.create_resources(name, spec, layers, filter).await?;
             let (root, ids) = (layers.merged.clone(), record.ids);
             let files = FirstFiles::new(spec.hostname_or(name), spec.network);
             let hosts = (spec.member.as_ref().filter(|_| is_new)).map(|own| own.hosts.clone());
@@ -156,8 +163,13 @@ impl Containers {
                 hosts.map_or(Ok(()), |hosts| files.replace_names(&root, &hosts))
             };
             blocking(move || run_as_root_inside(ids, write)).await?;
-            self.create_container(&record, spec, pipe_setup(spec, key)?)
-                .await
+            let setup = pipe_setup(spec, key)?;
+            let created = self.create_container(&record, spec, setup).await?;
+            let filters = &self.call_filters;
+            filters
+                .learn(&self.resources, &record, spec, created.init_pid)
+                .await;
+            Ok(created)
         };
         let created = create.await;
         self.clean_up_failure(name, created).await
@@ -167,9 +179,11 @@ impl Containers {
     #[tracing::instrument(level = "debug", skip_all)]
     pub async fn start(&self, name: &SandboxName) -> Result<()> {
         let record = self.resources.records.get(name)?;
-        self.runc
-            .start(name, &self.resources.records.dir(name))
-            .await?;
+        let bundle = self.resources.records.dir(name);
+        let init_pid = self.runc.read_created_init(&bundle)?;
+        let own_record = record.clone();
+        blocking(move || check_init(&own_record, init_pid)).await?;
+        self.runc.start(name, &bundle, init_pid).await?;
         let began = Instant::now();
         loop {
             let netns = record.netns.clone();
@@ -307,7 +321,7 @@ impl Containers {
             Err(SandboxError::NotFound(_)) => return Ok(State::Stopped),
             Err(e) => return Err(e),
         };
-        let Some(container) = self.find_container(&record).await? else {
+        let Some(container) = self.runc.find_container(&self.resources, &record).await? else {
             return Ok(State::Stopped);
         };
         let Ok(created) = find_created(container.init_pid) else {
@@ -338,16 +352,16 @@ impl Containers {
         Ok(InitClient::new(dial, *key))
     }
 
-    /// Creates everything of a sandbox except its processes.
+    /// Creates everything of a new sandbox except its processes. Its init loads the `filter`.
     pub(super) async fn create_resources(
         &self,
         name: &SandboxName,
         spec: &SandboxSpec,
         layers: &Layers,
-        user_namespace: UserNamespace,
+        filter: Option<CompiledFilter>,
     ) -> Result<Record> {
         let record = self.resources.claim(name, spec, Some(layers)).await?;
-        self.complete_resources(&record, spec, user_namespace)
+        self.complete_resources(&record, spec, UserNamespace::Host, filter)
             .await?;
         Ok(record)
     }
@@ -359,6 +373,7 @@ impl Containers {
         record: &Record,
         spec: &SandboxSpec,
         user_namespace: UserNamespace,
+        filter: Option<CompiledFilter>,
     ) -> Result<()> {
         let (this, record, spec) = (self.clone(), record.clone(), spec.clone());
         let record = blocking(move || {
@@ -376,7 +391,8 @@ impl Containers {
                 Stage(&record.stage),
             );
             let view = view.context(|| "cannot show the sandbox its cgroup".into())?;
-            let config = oci_config::build(&record, &spec, user_namespace, &view);
+            let config =
+                oci_config::build(&record, &spec, user_namespace, &view, filter.as_deref());
             let json = serde_json::to_vec_pretty(&config)
                 .context(|| "cannot encode the OCI configuration".into())?;
             write_unsynced(&bundle.join("config.json"), &json)?;
@@ -398,21 +414,6 @@ impl Containers {
         let created = find_created(self.runc.create(record, &bundle, setup).await?);
         let limited = self.resources.limit(record, spec);
         created.and_then(|created| limited.map(|()| created))
-    }
-
-    /// Returns nothing for a container that has no running init, whoever has created it.
-    async fn find_container(&self, record: &Record) -> Result<Option<ContainerState>> {
-        let Some(init_pid) = self
-            .runc
-            .read_foreign_init(&self.resources.records.dir(&record.name))
-        else {
-            return self.runc.query_state(&record.name).await;
-        };
-        // Another process may have its pid by now, but not in this cgroup.
-        let pids = self.resources.cgroups.list_processes(&record.cgroup);
-        let runs = pids.is_ok_and(|pids| pids.contains(&init_pid)) && !has_ended(init_pid);
-        let status = "running".into();
-        Ok(runs.then_some(ContainerState { status, init_pid }))
     }
 
     /// Destroys the sandbox after a failure, unless the failure is that it already existed.

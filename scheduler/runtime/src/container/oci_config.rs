@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use tidepool_proto::api::groups::TmpfsMount;
 
 /// The path of init inside the sandbox.
-const INIT_PATH: &str = "/.tidepool/init";
+pub(super) const INIT_PATH: &str = "/.tidepool/init";
 
 /// The capabilities of jobs: the default of container engines.
 const CAPABILITIES: &[&str] = &[
@@ -176,16 +176,24 @@ fn list_init_capabilities() -> Vec<&'static str> {
 
 /// Builds the content of `config.json`.
 ///
-/// It names no network namespace: the OCI runtime starts in that of the sandbox.
+/// It names no network namespace: the OCI runtime starts in that of the sandbox. With a `filter`,
+/// init loads that filter of system calls, and the OCI runtime loads none.
 pub(crate) fn build(
     record: &Record,
     spec: &SandboxSpec,
     user_namespace: UserNamespace,
     cgroups: &[CgroupMount],
+    filter: Option<&str>,
 ) -> Value {
     let stage = Stage(&record.stage);
     let mounts = build_mounts(spec, stage, user_namespace, cgroups);
-    let capabilities = list_init_capabilities();
+    let mut capabilities = list_init_capabilities();
+    let mut arguments = vec![INIT_PATH];
+    if let Some(filter) = filter {
+        capabilities.push("CAP_SYS_ADMIN");
+        arguments.extend([tidepool_init::CONFINE_ARGUMENT, filter]);
+    }
+    let profile = (filter.is_none()).then(|| seccomp::build_profile(spec.nested_namespaces));
     let map = json!([{
         "containerID": 0,
         "hostID": record.ids.root_id(),
@@ -213,7 +221,7 @@ pub(crate) fn build(
         "process": {
             "terminal": false,
             "user": {"uid": 0, "gid": 0},
-            "args": [INIT_PATH],
+            "args": arguments,
             "env": env,
             "cwd": "/",
             "capabilities": {
@@ -240,7 +248,7 @@ pub(crate) fn build(
                 {"type": "cgroup"},
             ],
             "resources": resources,
-            "seccomp": seccomp::build_profile(spec.nested_namespaces),
+            "seccomp": profile,
             "maskedPaths": if covers_proc { MASKED_FILES } else { &[] },
             "readonlyPaths": if covers_proc { READ_ONLY_PATHS } else { &[] },
         },

@@ -3,12 +3,15 @@
 //! CRIU's helpers work inside the sandbox's cgroup, which its processes may fill. So a restore has
 //! wider limits, and the sandbox gets its own before any of its processes runs.
 
-use crate::config::SandboxSpec;
+use super::device_rules::DeviceRules;
+use crate::config::{SandboxSpec, TotalLimits};
 use crate::container::oci_config::DEFAULT_PIDS;
-use crate::error::Result;
+use crate::error::{Context, Result};
 use crate::resources::Resources;
 use crate::resources::record::Record;
 
+/// Both versions of cgroups take this for no limit.
+const ALL_MEMORY: u64 = i64::MAX as u64;
 /// A restore may take twice the sandbox's limits, and so much more.
 const HELPER_BYTES: u64 = 128 << 20;
 const HELPER_PIDS: u32 = 32;
@@ -21,7 +24,7 @@ pub(super) fn widen_limits(spec: &SandboxSpec) -> SandboxSpec {
     let widen = |bytes: u64| bytes.saturating_mul(2).saturating_add(HELPER_BYTES);
     let pids = spec.pids.unwrap_or(DEFAULT_PIDS);
     SandboxSpec {
-        memory_bytes: spec.memory_bytes.map(|b| widen(b).min(i64::MAX as u64)),
+        memory_bytes: spec.memory_bytes.map(|b| widen(b).min(ALL_MEMORY)),
         pids: Some(MAX_PIDS.min(pids * 2 + HELPER_PIDS)),
         ..spec.clone()
     }
@@ -49,4 +52,20 @@ pub(super) fn narrow_limits(
     }
     cgroups.set_pid_limit(cgroup, *narrowed.pids.get_or_insert(DEFAULT_PIDS))?;
     resources.limit(record, &narrowed)
+}
+
+/// Restricts the cgroups for a restore, as the OCI runtime does for a new container.
+pub(super) fn restrict_cgroups(
+    resources: &Resources,
+    devices: &DeviceRules,
+    record: &Record,
+    spec: &SandboxSpec,
+) -> Result<()> {
+    let attached = devices.apply(&resources.cgroups, &record.cgroup);
+    attached.context(|| "cannot restrict the devices of the sandbox".into())?;
+    let limits = TotalLimits {
+        memory_bytes: spec.memory_bytes.unwrap_or(ALL_MEMORY),
+        pids: spec.pids.unwrap_or(DEFAULT_PIDS),
+    };
+    resources.cgroups.set_limits(&record.cgroup, limits)
 }

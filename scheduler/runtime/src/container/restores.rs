@@ -1,19 +1,15 @@
 //! The methods of [`Containers`] that create a sandbox from process images.
 
 use super::containers::{Containers, Created, find_created};
-use super::restore_limits::{narrow_limits, widen_limits};
+use super::restore_limits::{narrow_limits, restrict_cgroups, widen_limits};
 use crate::checkpoint::{self, DirectRestore, LazyRestore, PageServerState};
-use crate::config::{Layers, SandboxName, SandboxSpec, TotalLimits};
-use crate::container::oci_config::{DEFAULT_PIDS, UserNamespace};
+use crate::config::{Layers, SandboxName, SandboxSpec};
+use crate::container::oci_config::UserNamespace;
 use crate::error::{Context, Result, SandboxError, blocking};
-use crate::resources::record::Record;
 use crate::root::identity;
 use crate::signs_of_life::is_killed;
 use std::path::Path;
 use std::time::Duration;
-
-/// Both versions of cgroups take this for no limit.
-const ALL_MEMORY: u64 = i64::MAX as u64;
 
 /// The ways in which restored processes may differ from the dumped ones.
 pub struct RestoreWarnings {
@@ -67,10 +63,11 @@ impl Containers {
             let target = self.criu_target(record, images);
             let (this, own, limits) = (self.clone(), target.clone(), widened.clone());
             let start_criu = blocking(move || {
-                this.restrict_cgroups(&own.record, &limits)?;
+                restrict_cgroups(&this.resources, &this.device_rules, &own.record, &limits)?;
                 DirectRestore::prepare(&own)
             });
-            let mount = self.complete_resources(&target.record, &widened, UserNamespace::Criu);
+            let mount =
+                self.complete_resources(&target.record, &widened, UserNamespace::Criu, None);
             // Neither is cancelled: its blocking work would outlive the clean-up.
             let (direct, mounted) = tokio::join!(start_criu, mount);
             let direct = mounted.and(direct)?;
@@ -133,18 +130,5 @@ impl Containers {
         }
         pids.sort_unstable();
         Ok(pids)
-    }
-
-    /// Restricts the cgroups for a restore, as the OCI runtime does for a new container.
-    fn restrict_cgroups(&self, record: &Record, spec: &SandboxSpec) -> Result<()> {
-        let attached = self
-            .device_rules
-            .apply(&self.resources.cgroups, &record.cgroup);
-        attached.context(|| "cannot restrict the devices of the sandbox".into())?;
-        let limits = TotalLimits {
-            memory_bytes: spec.memory_bytes.unwrap_or(ALL_MEMORY),
-            pids: spec.pids.unwrap_or(DEFAULT_PIDS),
-        };
-        self.resources.cgroups.set_limits(&record.cgroup, limits)
     }
 }

@@ -3,12 +3,13 @@
 //! A container's bundle is its directory on this host. It also holds the logs of these commands.
 
 use super::descriptor_limit;
-use crate::command::{ERROR_TAIL_BYTES, Output, run, spawn, tail, wait};
+use crate::command::{ERROR_TAIL_BYTES, Output, run, tail, wait};
 use crate::config::{RuntimeConfig, SandboxName};
 use crate::error::{Context, Result, SandboxError, blocking};
 use crate::mount_table::remove_tree;
 use crate::network::netns;
 use crate::processes::has_ended;
+use crate::resources::Resources;
 use crate::resources::record::Record;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags};
@@ -22,6 +23,7 @@ use tokio::process::Command;
 /// Time limit of every command.
 const TIME_LIMIT: Duration = Duration::from_secs(60);
 
+const CREATED_INIT_FILE: &str = "init.pid";
 const FOREIGN_INIT_FILE: &str = "restored-init.pid";
 
 /// Runs the OCI runtime. Cheap to clone.
@@ -54,30 +56,28 @@ impl Runc {
         bundle: &Path,
         setup: PipeReader,
     ) -> Result<i32> {
-        let (log, pid_file) = (bundle.join("create.log"), bundle.join("init.pid"));
+        let (log, pid_file) = (bundle.join("create.log"), bundle.join(CREATED_INIT_FILE));
         let mut command = self.with_open_file_limit(&log);
         command.arg("create").arg("--bundle").arg(bundle);
         command.arg("--pid-file").arg(&pid_file);
         command.arg(record.name.as_str());
         command.stdin(setup);
-        // A child inherits the namespace of its thread. `pre_exec` would fork the whole daemon.
-        let (netns, tokio) = (record.netns.clone(), tokio::runtime::Handle::current());
-        let child = blocking(move || {
-            netns::run_inside(&netns, || {
-                let _context = tokio.enter();
-                spawn("runc create", &mut command)
-            })
-        });
-        let output = wait("runc create", child.await?, TIME_LIMIT).await?;
+        let child = netns::spawn_inside(&record.netns, "runc create", command).await?;
+        let output = wait("runc create", child, TIME_LIMIT).await?;
         require_success("runc create", &output, &log)?;
         read_pid(&pid_file)
     }
 
+    /// Returns the pid that [`Self::create`] returned. Its process may have ended.
+    pub(crate) fn read_created_init(&self, bundle: &Path) -> Result<i32> {
+        read_pid(&bundle.join(CREATED_INIT_FILE))
+    }
+
     /// Lets the init of a created container run.
-    pub(crate) async fn start(&self, name: &SandboxName, bundle: &Path) -> Result<()> {
-        let (fifo, init) = (self.start_fifo(name), read_pid(&bundle.join("init.pid")));
+    pub(crate) async fn start(&self, name: &SandboxName, bundle: &Path, init: i32) -> Result<()> {
+        let fifo = self.start_fifo(name);
         // `runc start` would only read this fifo, after the 10 ms of its own start.
-        if let (Ok(init), true) = (init, fifo.exists()) {
+        if fifo.exists() {
             let read = move || release_init(&fifo, init).context(|| "cannot start init".into());
             return blocking(read).await;
         }
@@ -103,12 +103,28 @@ impl Runc {
     }
 
     /// Returns the pid that [`Self::note_foreign_init`] noted. Its process may have ended.
-    pub(crate) fn read_foreign_init(&self, bundle: &Path) -> Option<i32> {
+    fn read_foreign_init(&self, bundle: &Path) -> Option<i32> {
         read_pid(&bundle.join(FOREIGN_INIT_FILE)).ok()
     }
 
+    /// Returns nothing for a container that has no running init, whoever has created it.
+    pub(crate) async fn find_container(
+        &self,
+        resources: &Resources,
+        record: &Record,
+    ) -> Result<Option<ContainerState>> {
+        let Some(init_pid) = self.read_foreign_init(&resources.records.dir(&record.name)) else {
+            return self.query_state(&record.name).await;
+        };
+        // Another process may have its pid by now, but not in this cgroup.
+        let pids = resources.cgroups.list_processes(&record.cgroup);
+        let runs = pids.is_ok_and(|pids| pids.contains(&init_pid)) && !has_ended(init_pid);
+        let status = "running".into();
+        Ok(runs.then_some(ContainerState { status, init_pid }))
+    }
+
     /// Returns nothing for a container that is unknown or has no running init.
-    pub(crate) async fn query_state(&self, name: &SandboxName) -> Result<Option<ContainerState>> {
+    async fn query_state(&self, name: &SandboxName) -> Result<Option<ContainerState>> {
         let mut command = self.command(None);
         command.arg("state").arg(name.as_str());
         command.stdout(Stdio::piped());

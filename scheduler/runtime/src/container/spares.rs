@@ -2,7 +2,6 @@
 
 use super::containers::{Containers, Created};
 use crate::config::{Layers, SandboxName, SandboxSpec};
-use crate::container::oci_config::UserNamespace;
 use crate::error::{Result, SandboxError, blocking};
 use crate::init_client::setup::{open_setup_pipe, write_setup};
 use crate::resources::record::Record;
@@ -45,11 +44,14 @@ impl Containers {
         layers: &Layers,
     ) -> Result<SpareContainer> {
         let create = async {
-            let record = self
-                .create_resources(name, spec, layers, UserNamespace::Host)
-                .await?;
+            let filter = self.call_filters.find(spec, self.resources.init_digest());
+            let record = self.create_resources(name, spec, layers, filter).await?;
             let (input, setup) = open_setup_pipe()?;
             let created = self.create_container(&record, spec, input).await?;
+            let filters = &self.call_filters;
+            filters
+                .learn(&self.resources, &record, spec, created.init_pid)
+                .await;
             Ok(SpareContainer {
                 record,
                 created,

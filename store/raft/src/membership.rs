@@ -84,7 +84,7 @@ pub(crate) fn next_step(
     }
     let voter_changes = list_voter_changes(me, members, target);
     if !voter_changes.is_empty() {
-        return match is_change_safe(me, members, target, status) {
+        return match is_change_safe(me, target, status) {
             true => propose(voter_changes, ConfChangeTransition::Explicit),
             false => MembershipStep::Wait,
         };
@@ -96,29 +96,18 @@ pub(crate) fn next_step(
 }
 
 /// Returns whether a change is safe: afterwards no voter is *away* (silent or far behind), or the
-/// group can lose one more voter, or it lacks fewer voters for a majority than before.
+/// group can lose one more voter.
 ///
 /// The leader stays a voter during a change, so a group of three can grow to four and need three
 /// votes. If one voter is already away, the loss of another would stop the group.
-fn is_change_safe(
-    me: NodeId,
-    members: &ConfState,
-    target: &Target,
-    status: &MemberStatus<'_>,
-) -> bool {
+///
+/// That holds however many old voters are away: the change is committed only once they are back.
+fn is_change_safe(me: NodeId, target: &Target, status: &MemberStatus<'_>) -> bool {
     // The leader never counts as away.
-    let is_away = |id: &&NodeId| **id != me && !(status.has_caught_up)(**id);
-    // Voters that may be lost; negative if there is no majority.
-    let count_spare = |voters: &[NodeId]| {
-        let away = voters.iter().filter(is_away).count();
-        (voters.len() as isize - 1) / 2 - away as isize
-    };
-    let (before, mut after) = (members.voters().collect::<Vec<_>>(), target.voters.clone());
-    if !after.contains(&me) {
-        after.push(me);
-    }
-    let has_all = !after.iter().any(|id| is_away(&id));
-    has_all || count_spare(&after) > count_spare(&before).min(0)
+    let others = target.voters.iter().filter(|id| **id != me);
+    let voters = others.clone().count() + 1;
+    let away = others.filter(|id| !(status.has_caught_up)(**id)).count();
+    away == 0 || away < (voters - 1) / 2
 }
 
 /// Lists all promotions, demotions and removals of voters. The leader itself stays.
@@ -321,6 +310,18 @@ mod tests {
         assert!(moves(step(&[1, 3, 4], 6, &[1, 4, 6], 0)));
         assert!(moves(step(&[1, 3, 4], 6, &[3, 4, 6], 1)));
         assert!(moves(step(&[1, 2, 3, 4, 5], 6, &[1, 2, 3, 4, 6], 1)));
+    }
+
+    /// The change would wait in the log for node 5, and then need node 6 too, for no gain.
+    #[test]
+    fn voter_that_is_briefly_silent_is_not_swapped_while_a_dead_one_stays() {
+        let status = MemberStatus {
+            has_caught_up: &|id| ![3, 5].contains(&id.0),
+            ..ALL_WELL
+        };
+        let (members, goal) = (conf(&[3, 4, 5], &[6]), target(&[4, 3, 6], &[]));
+        let step = next_step(NodeId(4), &members, &goal, &status);
+        assert_eq!(step, MembershipStep::Wait);
     }
 
     #[test]

@@ -26,6 +26,8 @@ pub enum Feature {
     Absences,
     /// Retention rules for a team.
     TeamRules,
+    /// The replacement of dead store nodes. Only a node that has a time for it seeks agreement.
+    Mending,
 }
 
 impl Feature {
@@ -43,6 +45,7 @@ impl Feature {
         Feature::Rows,
         Feature::Absences,
         Feature::TeamRules,
+        Feature::Mending,
     ];
 
     /// Returns the name in messages and files. It never changes.
@@ -59,6 +62,7 @@ impl Feature {
             Feature::Rows => "rows",
             Feature::Absences => "absences",
             Feature::TeamRules => "team-rules",
+            Feature::Mending => "mending",
         }
     }
 

@@ -146,7 +146,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Automatic retention, expiry or a scrub fails."
+          summary: "Automatic retention, expiry or a scrub fails, or a dead store node is not replaced."
           description: "Read the store node's log."
       - alert: TidepoolRetentionManual
         expr: max by (job) (tidepool_conditions{kind="retention_manual"}) > 0

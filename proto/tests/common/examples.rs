@@ -8,8 +8,9 @@ use prost::Message;
 use prost::encoding::{WireType, decode_key, encode_key};
 
 /// Fields that are newer than some examples. Those must read them as unset.
-const UNSET_FIELDS: [&str; 11] = [
+const UNSET_FIELDS: [&str; 12] = [
     ", restart_s: 0, forget_after_s: 0",
+    ", connected: []",
     ", features: []",
     ", needs: []",
     ", lacks_features: false",

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -39,6 +40,8 @@ pub(crate) struct NodeContext {
     pub(crate) seeds: Vec<NodeInfo>,
     pub(crate) pki: Pki,
     pub(crate) features: AgreedFeatures,
+    /// This node has a time after which it replaces dead nodes.
+    pub(crate) mends: bool,
     pub(crate) revocations: Revocations,
     pub(crate) db: Db,
     pub(crate) bodies: LocalBodies,
@@ -48,6 +51,8 @@ pub(crate) struct NodeContext {
     pub(crate) driver: DriverHandle,
     pub(crate) peers: Peers,
     pub(crate) moved_nodes: MovedNodes,
+    /// This node knows that it was removed from its cluster.
+    pub(crate) is_removed: AtomicBool,
     /// Reaches groups that other nodes lead.
     pub(crate) client: Client,
     pub(crate) counters: Arc<Counters>,

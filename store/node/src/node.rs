@@ -36,7 +36,7 @@ use crate::membership::issued::{self, CertificateOrder};
 use crate::membership::member::{self, NodeProfile};
 use crate::membership::pki::{Pki, Role};
 use crate::membership::renewal::{HostIssuer, Renewal, peer_tls_config};
-use crate::membership::{cluster, discovery, features, join, supervisor};
+use crate::membership::{cluster, discovery, features, join, removal, supervisor};
 use crate::monitor::NodeMonitor;
 use crate::replication::driver::{Driver, DriverFailure, DriverHandle};
 use crate::replication::peers::{ClusterBodies, IncomingPushes, PeerInbox, PeerTransport, Peers};
@@ -142,6 +142,7 @@ impl Node {
             seeds: data.seeds,
             pki: data.pki,
             features: data.features,
+            mends: cfg.upkeep.replace_node_after.is_some(),
             revocations: Default::default(),
             db: data.db,
             bodies: replication.bodies,
@@ -153,6 +154,7 @@ impl Node {
             leases: Mutex::default(),
             host_news: Default::default(),
             moved_nodes: Default::default(),
+            is_removed: Default::default(),
             read_images: Mutex::default(),
             events: Default::default(),
             clock: Clock,
@@ -561,6 +563,7 @@ fn spawn_tasks(
     }
     tasks.spawn(member::run(context.clone(), profile));
     tasks.spawn(discovery::run(context.clone(), cfg.peers.clone()));
+    tasks.spawn(removal::run(context.clone(), cfg.peers.clone()));
     tasks.spawn(issued::follow_revocations(context.clone()));
     tasks.spawn(features::run(context.clone()));
     tasks.spawn(supervisor::run(context.clone()));

@@ -34,6 +34,11 @@ pub struct UpkeepOptions {
     /// How long the store remembers the id of a deleted sandbox
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse_interval)]
     pub keep_tombstones: Duration,
+
+    /// Replace a store node that has not responded for this long: copy its replicas to other nodes,
+    /// then remove it. Give all store nodes the same time [default: never]
+    #[arg(long, value_name = "TIME", value_parser = parse_interval)]
+    pub replace_node_after: Option<Duration>,
 }
 
 impl Default for UpkeepOptions {

@@ -4,6 +4,7 @@
 mod certificates;
 mod growth;
 mod integrity;
+mod mending;
 mod moves;
 mod refounding;
 mod space;

@@ -2,7 +2,10 @@
 //!
 //! The core chooses each [`FetchId`], the caller each [`CallToken`].
 
+use std::collections::BTreeSet;
+
 use raft::eraftpb::ConfState;
+use tidepool_proto::cluster::GroupInfo;
 use tidepool_proto::{ChunkName, GroupId, NodeId};
 use tidepool_store_state_machine::{Command, Refusal, Reply};
 
@@ -217,4 +220,25 @@ pub struct GroupStatus {
     pub behind: Vec<MemberLag>,
     /// This node is raft's leader, but its disk is full and another voter should take over soon.
     pub yields: bool,
+}
+
+impl GroupStatus {
+    /// Describes the replica for clients and other nodes, without the group's targets.
+    pub fn describe(&self) -> GroupInfo {
+        let join = |one: &[u64], other: &[u64]| {
+            Vec::from_iter(BTreeSet::from_iter(one.iter().chain(other).copied()))
+        };
+        GroupInfo {
+            group: self.group.0,
+            leader: NodeId::write_optional(self.leader),
+            term: self.term,
+            voters: join(&self.conf.voters, &self.conf.voters_outgoing),
+            learners: join(&self.conf.learners, &self.conf.learners_next),
+            targets: Vec::new(),
+            here: true,
+            applied: self.applied.0,
+            committed: self.commit.0,
+            changing: !self.conf.voters_outgoing.is_empty(),
+        }
+    }
 }

@@ -7,8 +7,8 @@ use tidepool_proto::{ErrorKind, GroupId};
 use crate::command::{Command, op::Op};
 use crate::handlers::certificates::{forget_certificate, put_certificate};
 use crate::handlers::{
-    HandlerResult, assignments, checkpoints, chunks, events, expiry, gc, hosts, images, imports,
-    names, nodes, retention_rules, rows, sandboxes, splits,
+    HandlerResult, assignments, checkpoints, chunks, dead_nodes, events, expiry, gc, hosts, images,
+    imports, names, nodes, retention_rules, rows, sandboxes, splits,
 };
 use crate::kv::{KvRead, Write};
 use crate::refusal::Refusal;
@@ -109,6 +109,9 @@ fn run_handler(kind: GroupKind, state: &dyn KvRead, command: &Command) -> Handle
         (Meta, Op::AddToken(c)) => nodes::add_token(state, c, now_ms),
         (Meta, Op::AddNode(c)) => nodes::add_node(state, c, now_ms),
         (Meta, Op::SetNode(c)) => nodes::update_node(state, c),
+        (Meta, Op::DeclareDead(c)) => dead_nodes::declare_dead(state, c),
+        (Meta, Op::DrainDead(c)) => dead_nodes::drain_dead(state, c),
+        (Meta, Op::RemoveDead(c)) => dead_nodes::remove_dead(state, c),
         (Meta, Op::PutCertificate(c)) => put_certificate(state, c),
         (Meta, Op::ForgetCertificate(c)) => forget_certificate(state, c, now_ms),
         (Meta, Op::RegisterHost(c)) => hosts::register_host(state, c, scope),

@@ -39,10 +39,18 @@ pub enum Bug {
     AcceptMovedChunks,
     /// Automatic retention acts although labels or checkpoints have changed since it decided.
     StaleRetention,
+    /// A silent node is declared dead before its time.
+    MendEarly,
+    /// A dead node is replaced although the nodes run different releases.
+    MendDuringUpgrade,
+    /// A dead node is drained although too few nodes or zones are left.
+    MendWithoutSuccessor,
+    /// A dead node is removed before other nodes have its replicas.
+    RemoveBeforeCopy,
 }
 
 impl Bug {
-    pub const ALL: [Bug; 16] = [
+    pub const ALL: [Bug; 20] = [
         Bug::AckBeforeFsync,
         Bug::AppendBeforeBodies,
         Bug::NoFence,
@@ -59,6 +67,10 @@ impl Bug {
         Bug::RefoundWithHoles,
         Bug::AcceptMovedChunks,
         Bug::StaleRetention,
+        Bug::MendEarly,
+        Bug::MendDuringUpgrade,
+        Bug::MendWithoutSuccessor,
+        Bug::RemoveBeforeCopy,
     ];
 }
 

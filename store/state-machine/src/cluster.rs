@@ -2,6 +2,8 @@
 //!
 //! `handlers::nodes` changes it; [`crate::placement`] derives the members of all groups from it.
 
+use std::collections::BTreeMap;
+
 use tidepool_proto::NodeId;
 use tidepool_proto::cluster::{MAX_ADDR, MAX_NODES, MAX_ZONE, NodeState};
 use tidepool_proto::codec::{Reader, Writer};
@@ -14,6 +16,8 @@ use crate::shard::ShardMap;
 const VERSION: u8 = 1;
 /// The version of a record that ends with a layout.
 const VERSION_WITH_LAYOUT: u8 = 2;
+/// The version of a record that lists dead nodes, and then may have a layout.
+const VERSION_WITH_DEAD: u8 = 3;
 /// The most join tokens that are valid at one time.
 pub(crate) const MAX_TOKENS: usize = 256;
 
@@ -41,6 +45,15 @@ pub struct TokenRecord {
     pub expires_ms: u64,
 }
 
+/// The progress of the replacement of a dead node. See `docs/design/106-mending.md`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Death {
+    /// The node has been silent for the operator's time. A new node may take its address.
+    Declared = 1,
+    /// The store has also drained the node. If the node comes back, it becomes active again.
+    Drained = 2,
+}
+
 /// The nodes and join tokens of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterState {
@@ -53,12 +66,25 @@ pub struct ClusterState {
     pub tokens: Vec<TokenRecord>,
     /// None until the cluster first has more nodes than a shard has replicas.
     pub layout: Option<Layout>,
+    /// The members that are declared dead.
+    pub dead: BTreeMap<NodeId, Death>,
 }
 
 impl ClusterState {
     /// Finds a node by its id.
     pub fn node(&self, id: NodeId) -> Option<&NodeRecord> {
         self.nodes.iter().find(|n| n.id == id)
+    }
+
+    /// Lists the nodes that are not removed.
+    pub fn members(&self) -> impl Iterator<Item = &NodeRecord> {
+        self.nodes.iter().filter(|n| n.state != NodeState::Removed)
+    }
+
+    /// Returns whether a node is dead, and another member has taken its address.
+    pub fn has_lost_address(&self, id: NodeId) -> bool {
+        let dead = self.node(id).filter(|_| self.dead.contains_key(&id));
+        dead.is_some_and(|dead| self.members().any(|n| n.id != id && n.addr == dead.addr))
     }
 
     /// Lists the nodes that keep shards.
@@ -86,6 +112,7 @@ impl ClusterState {
 
     pub fn encode(&self) -> Vec<u8> {
         let mut w = Writer::versioned(match self.layout {
+            _ if !self.dead.is_empty() => VERSION_WITH_DEAD,
             Some(_) => VERSION_WITH_LAYOUT,
             None => VERSION,
         });
@@ -105,15 +132,30 @@ impl ClusterState {
             w.varint(u64::from(token.uses));
             w.varint(token.expires_ms);
         }
+        if !self.dead.is_empty() {
+            w.varint(self.dead.len() as u64);
+            for (node, death) in &self.dead {
+                w.varint(node.0);
+                w.u8(*death as u8);
+            }
+            w.u8(u8::from(self.layout.is_some()));
+        }
         if let Some(layout) = &self.layout {
             layout.write(&mut w);
         }
         w.into_bytes()
     }
 
+    /// Encodes the record without its tokens, which change whenever a new node tries to join.
+    pub(crate) fn encode_without_tokens(&self) -> Vec<u8> {
+        let mut record = self.clone();
+        record.tokens.clear();
+        record.encode()
+    }
+
     pub fn decode(bytes: &[u8]) -> Result<Self, ReadError> {
         let version = match bytes.first() {
-            Some(&VERSION_WITH_LAYOUT) => VERSION_WITH_LAYOUT,
+            Some(&known @ (VERSION_WITH_LAYOUT | VERSION_WITH_DEAD)) => known,
             _ => VERSION,
         };
         let mut r = Reader::versioned("cluster", bytes, version)?;
@@ -148,7 +190,10 @@ impl ClusterState {
                 expires_ms: r.varint()?,
             });
         }
-        if version == VERSION_WITH_LAYOUT {
+        if version == VERSION_WITH_DEAD {
+            state.dead = read_dead(&mut r)?;
+        }
+        if version == VERSION_WITH_LAYOUT || (version == VERSION_WITH_DEAD && r.u8()? != 0) {
             state.layout = Some(Layout::read(&mut r)?);
         }
         if state.shard_map().is_none() {
@@ -157,4 +202,22 @@ impl ClusterState {
         r.finish()?;
         Ok(state)
     }
+}
+
+fn read_dead(r: &mut Reader<'_>) -> Result<BTreeMap<NodeId, Death>, ReadError> {
+    let mut dead = BTreeMap::new();
+    for _ in 0..r.count(MAX_NODES, 2)? {
+        let node = NodeId(r.varint()?);
+        let death = match r.u8()? {
+            1 => Death::Declared,
+            2 => Death::Drained,
+            other => {
+                return Err(r
+                    .invalid(format!("{other} is no state of a dead node"))
+                    .into());
+            }
+        };
+        dead.insert(node, death);
+    }
+    Ok(dead)
 }

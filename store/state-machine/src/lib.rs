@@ -9,7 +9,8 @@
 //! - [`apply`]: the entry point. It reads the state through [`KvRead`] and returns [`Write`]s,
 //!   which the caller makes durable in one batch with the applied index;
 //! - `handlers`: one function for each command;
-//! - [`placement`], [`retention`], [`expiry`], [`supervisor`], [`ShardMap`]: pure decisions;
+//! - [`mending`], [`placement`], [`retention`], [`expiry`], [`supervisor`], [`ShardMap`]: pure
+//!   decisions;
 //! - [`failover`], `pace`, [`loads`], `host_choice`: the hosts of sandboxes, for the supervisor;
 //! - [`Command`], [`DomainScope`], [`Reply`], [`Refusal`]: the vocabulary;
 //! - [`ClusterState`], [`Layout`], [`hosts`], `records`, [`keys`], `kv`: the stored rows.
@@ -73,6 +74,7 @@ pub mod keys;
 mod kv;
 mod layout;
 pub mod loads;
+pub mod mending;
 mod pace;
 pub mod placement;
 mod records;
@@ -83,7 +85,7 @@ mod shard;
 pub mod supervisor;
 
 pub use apply::{GroupKind, Outcome, apply};
-pub use cluster::{ClusterState, NodeRecord, TokenRecord};
+pub use cluster::{ClusterState, Death, NodeRecord, TokenRecord};
 pub use command::{Command, op};
 pub use domain_scope::{DomainScope, read_domain, write_domain};
 pub use handlers::{certificates, events, gc};

@@ -90,6 +90,14 @@ pub(crate) fn rebalance(state: &mut ClusterState) {
     }
 }
 
+/// Sets the state of a node, and adapts the stored nodes of the shards.
+pub(crate) fn change_state(state: &mut ClusterState, id: NodeId, new: NodeState) {
+    for node in state.nodes.iter_mut().filter(|node| node.id == id) {
+        node.state = new;
+    }
+    rebalance(state);
+}
+
 /// Returns the number of shards that a cluster should ask for with `AddShards`, if it should ask:
 /// at least one for each active node, so that each node has three replicas or more.
 pub fn plan_shards(state: &ClusterState) -> Option<u32> {

@@ -5,6 +5,7 @@ mod common;
 mod domains;
 mod gc;
 mod hosts;
+mod mending;
 mod model;
 mod placement;
 mod retention;

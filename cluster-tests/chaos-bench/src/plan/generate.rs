@@ -211,6 +211,10 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
     if script.setup.is_wholly_of_0_6(version) && script.setup.hosts > 1 {
         add_reclaims(&mut script.steps, seed);
     }
+    let setup = &mut script.setup;
+    if setup.is_wholly_of_0_6(version) && setup.store_nodes == 0 && seed % 3 == 1 {
+        setup.host_options.push("--replace-node-after=2s".into());
+    }
     script
 }
 

@@ -88,13 +88,20 @@ impl KnownNodes {
         addresses
     }
 
-    /// Returns all addresses, the preferred one first and unreachable ones last.
+    /// Returns whether an address has failed, and the map has no node there. Once the configured
+    /// nodes are replaced, their time-outs would otherwise use up each request for a new map.
+    fn is_abandoned(&self, addr: SocketAddr) -> bool {
+        self.unreachable.has_failed(addr) && self.map().is_some_and(|m| m.node_at(addr).is_none())
+    }
+
+    /// Returns all addresses, the preferred one first, and abandoned and unreachable ones last.
     pub(super) fn addresses_by_preference(&self) -> Vec<SocketAddr> {
         let mut addresses = self.addresses();
         let start = self.preferred.load(Relaxed) % addresses.len();
         addresses.rotate_left(start);
         let now = Instant::now();
-        addresses.sort_by_key(|a| self.unreachable.contains(*a, now));
+        let rank = |a: &SocketAddr| (self.unreachable.contains(*a, now), self.is_abandoned(*a));
+        addresses.sort_by_cached_key(rank);
         addresses
     }
 
@@ -121,6 +128,7 @@ impl KnownNodes {
         let from_preferred = |i: usize| addresses[(start + i) % addresses.len()];
         candidates.extend((0..addresses.len()).map(from_preferred));
         candidates.retain(|a| !self.unreachable.contains(*a, now));
+        candidates.sort_by_cached_key(|a| self.is_abandoned(*a));
         let untried = candidates.iter().find(|a| !attempts.useless.contains(*a));
         if let Some(addr) = untried {
             return *addr;
@@ -198,5 +206,41 @@ impl KnownNodes {
         if self.configured[preferred % count] == addr {
             self.preferred.store((preferred + 1) % count, Relaxed);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidepool_proto::cluster::{NodeInfo, Topology};
+
+    use super::*;
+    use crate::identity::ClientIdentity;
+
+    #[test]
+    fn configured_address_that_has_left_the_cluster_comes_last_long_after_its_failure() {
+        let [old, new] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let identity = ClientIdentity {
+            ca: String::new(),
+            cert: String::new(),
+            key: String::new(),
+        };
+        let nodes = KnownNodes::new(&ClientConfig::new(vec![old], identity));
+        let topology = Topology {
+            shards: 1,
+            node: 2,
+            nodes: vec![NodeInfo {
+                id: 2,
+                ..NodeInfo::default()
+            }],
+            ..Topology::default()
+        };
+        nodes.replace_map(ClusterMap::from_topology(&topology, new).unwrap());
+        assert_eq!(nodes.addresses_by_preference(), [old, new]);
+        let long_ago = Instant::now() - Duration::from_secs(10);
+        nodes.unreachable.insert(old, long_ago);
+        assert!(!nodes.is_unreachable(old));
+        assert_eq!(nodes.addresses_by_preference(), [new, old]);
+        let chosen = nodes.choose_address(Route::Any, &mut Attempts::default());
+        assert_eq!(chosen, new);
     }
 }

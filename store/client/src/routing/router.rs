@@ -413,10 +413,20 @@ impl Router {
             let node_limit = limit.min(Instant::now() + MAP_TIMEOUT / 2);
             match timeout_at(node_limit, exchange).await {
                 Ok(Ok(response::Op::Topology(topology))) => {
-                    if let Some(map) = ClusterMap::from_topology(&topology, addr) {
+                    // The view of a removed node is outdated, and only better than none.
+                    let is_member = topology.nodes.iter().any(|node| node.id == topology.node);
+                    if (is_member || self.map().is_none())
+                        && let Some(map) = ClusterMap::from_topology(&topology, addr)
+                    {
                         self.nodes.replace_map(map);
                     }
-                    break;
+                    if is_member {
+                        break;
+                    }
+                    // A node that is just founding its cluster lists no node at all.
+                    if !topology.nodes.is_empty() {
+                        self.nodes.mark_unreachable(addr);
+                    }
                 }
                 // An older node does not know this request; its cluster has no other nodes.
                 Ok(Ok(_) | Err(AttemptError::Final(_))) => break,

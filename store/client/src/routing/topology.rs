@@ -152,6 +152,7 @@ mod tests {
             cluster: "c".into(),
             shards: 2,
             chunk_shards: 0,
+            connected: Vec::new(),
             node: 2,
             nodes: vec![
                 node(1, "10.0.0.1:1", NodeState::Active),

@@ -58,6 +58,11 @@ impl UnreachableNodes {
         self.lock().get(&addr).is_some_and(|o| !o.is_over(now))
     }
 
+    /// Returns whether the last request to this address failed, however long ago.
+    pub(crate) fn has_failed(&self, addr: SocketAddr) -> bool {
+        self.lock().contains_key(&addr)
+    }
+
     /// Returns whether a caller may ask this address. An unreachable one gets one probe in each
     /// [`PROBE_AFTER`]; the probe counts as a failure until it is answered.
     pub(crate) fn allows_request(&self, addr: SocketAddr, now: Instant) -> bool {

@@ -8,10 +8,12 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use tidepool_proto::cluster::{self, NodeState};
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{ErrorKind, GroupId, NodeId};
+use tidepool_store_raft::GroupStatus;
 use tidepool_store_state_machine::{ClusterState, keys, op, placement};
 
 use crate::context::NodeContext;
@@ -79,13 +81,6 @@ pub(crate) fn admit_node(context: &NodeContext, caller: &Caller) -> Result<NodeI
     }
 }
 
-fn sort_ids<'a>(ids: impl Iterator<Item = &'a u64>) -> Vec<u64> {
-    let mut ids: Vec<u64> = ids.copied().collect();
-    ids.sort_unstable();
-    ids.dedup();
-    ids
-}
-
 /// Describes the nodes and groups as this node knows them.
 pub(crate) fn describe_topology(context: &NodeContext) -> Result<response::Op, RequestError> {
     let state = load_state(context)?;
@@ -95,30 +90,25 @@ pub(crate) fn describe_topology(context: &NodeContext) -> Result<response::Op, R
     let mut targets = state.iter().flat_map(placement::targets);
     for group in map.groups() {
         let target = targets.next().unwrap_or_default();
-        let mut info = cluster::GroupInfo {
+        let status = statuses.iter().find(|s| s.group == group);
+        groups.push(cluster::GroupInfo {
             group: group.0,
             targets: target.voters.iter().map(|node| node.0).collect(),
-            ..Default::default()
-        };
-        if let Some(status) = statuses.iter().find(|s| s.group == group) {
-            info.here = true;
-            info.leader = NodeId::write_optional(status.leader);
-            info.term = status.term;
-            let conf = &status.conf;
-            info.voters = sort_ids(conf.voters.iter().chain(&conf.voters_outgoing));
-            info.learners = sort_ids(conf.learners.iter().chain(&conf.learners_next));
-            info.changing = !conf.voters_outgoing.is_empty();
-            info.applied = status.applied.0;
-            info.committed = status.commit.0;
-        }
-        groups.push(info);
+            ..status.map(GroupStatus::describe).unwrap_or_default()
+        });
+    }
+    let mut nodes = list_members(context)?;
+    if context.is_removed.load(Relaxed) {
+        // That tells clients to ask another node: this list is outdated, and will stay so.
+        nodes.retain(|node| node.id != context.node_id.0);
     }
     Ok(response::Op::Topology(cluster::Topology {
         cluster: context.cluster_id.clone(),
         shards: context.shard_map.shards(),
         node: context.node_id.0,
-        nodes: list_members(context)?,
+        nodes,
         groups,
+        connected: Vec::from_iter(context.peers.connected().iter().map(|node| node.0)),
         chunk_shards: if map.is_split() {
             map.chunk_shards()
         } else {

@@ -24,9 +24,18 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The features of another member. `None` if it did not answer.
 type Report = (NodeId, Option<Features>);
 
-/// Asks the other members until all features of this release are agreed.
+/// Lists the features on which this node seeks agreement. An agreement shuts older releases out, so
+/// a cluster that does not mend itself makes none on that.
+fn list_wanted(context: &NodeContext) -> Vec<Feature> {
+    let mut wanted = Feature::ALL.to_vec();
+    wanted.retain(|feature| *feature != Feature::Mending || context.mends);
+    wanted
+}
+
+/// Asks the other members until all wanted features are agreed.
 pub(crate) async fn run(context: Arc<NodeContext>) {
-    while !Feature::ALL.iter().all(|f| context.features.is_agreed(*f)) {
+    let wanted = list_wanted(&context);
+    while !wanted.iter().all(|f| context.features.is_agreed(*f)) {
         if !matches!(cluster::load_state(&context), Ok(Some(_))) {
             tokio::time::sleep(STARTING_INTERVAL).await;
             continue;
@@ -107,7 +116,7 @@ async fn refresh(context: &Arc<NodeContext>) -> Result<Vec<Report>, RequestError
     }
     let mut reports = queries.join_all().await;
     reports.sort_by_key(|(node, _)| *node);
-    let agreed = find_agreed(next_node, &reports);
+    let agreed = find_agreed(&list_wanted(context), next_node, &reports);
     let save = move |context: &NodeContext| {
         let saved = context.features.add(agreed);
         saved.map_err(|e| RequestError::new(ErrorKind::Failed, e.to_string()))
@@ -126,17 +135,18 @@ async fn ask_node(context: &NodeContext, node: NodeId) -> Option<Features> {
     }
 }
 
-/// Returns this release's features that all members have, or that one of them knows to be agreed.
-/// `next_node` is from this node's list of nodes, if it has one.
-fn find_agreed(next_node: Option<NodeId>, reports: &[Report]) -> Vec<String> {
+/// Returns the `wanted` features that all members have, and those of this release that a member
+/// knows to be agreed. `next_node` is from this node's list of nodes, if it has one.
+fn find_agreed(wanted: &[Feature], next_node: Option<NodeId>, reports: &[Report]) -> Vec<String> {
     let answers = || reports.iter().filter_map(|(_, report)| report.as_ref());
     // A newer list may have a member that was not asked.
     let has_all_answers = answers().count() == reports.len()
         && next_node.is_some_and(|next| answers().all(|report| report.next_node <= next.0));
     let mut names = Feature::all_names();
     names.retain(|name| {
+        let is_wanted = wanted.iter().any(|feature| feature.name() == name);
         answers().any(|report| report.agreed.contains(name))
-            || (has_all_answers && answers().all(|report| report.known.contains(name)))
+            || (is_wanted && has_all_answers && answers().all(|report| report.known.contains(name)))
     });
     names
 }
@@ -155,7 +165,7 @@ mod tests {
         };
         let agreed_with = |third: Option<Features>| {
             let reports = [(NodeId(2), Some(new.clone())), (NodeId(3), third)];
-            find_agreed(Some(NodeId(4)), &reports)
+            find_agreed(Feature::ALL, Some(NodeId(4)), &reports)
         };
         assert_eq!(agreed_with(Some(new.clone())), all);
         assert!(agreed_with(Some(Features::default())).is_empty());
@@ -165,13 +175,17 @@ mod tests {
             ..new.clone()
         };
         assert!(agreed_with(Some(knows_more_nodes)).is_empty());
-        assert!(find_agreed(None, &[]).is_empty());
+        assert!(find_agreed(Feature::ALL, None, &[]).is_empty());
+        assert_eq!(
+            find_agreed(&[Feature::Rows], Some(NodeId(2)), &[]),
+            ["rows"]
+        );
 
         let witness = Features {
             agreed: all.clone(),
             ..new.clone()
         };
         let reports = [(NodeId(2), Some(witness)), (NodeId(3), None)];
-        assert_eq!(find_agreed(None, &reports), all);
+        assert_eq!(find_agreed(&[], None, &reports), all);
     }
 }

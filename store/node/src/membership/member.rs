@@ -14,7 +14,7 @@ use tidepool_store_raft::{Order, Target};
 use tidepool_store_state_machine::{ClusterState, Command, Layout, op, placement};
 
 use crate::context::NodeContext;
-use crate::membership::cluster;
+use crate::membership::{cluster, removal};
 use crate::request_error::RequestError;
 
 const INTERVAL: Duration = Duration::from_millis(300);
@@ -31,7 +31,6 @@ pub(crate) struct NodeProfile {
 
 #[derive(Default)]
 struct Progress {
-    reported_removal: bool,
     /// The list of nodes from which the last targets were computed.
     targeted: Option<ClusterState>,
     checks: u32,
@@ -65,10 +64,7 @@ async fn check_membership(
         // This node joined after the list was made.
         None => return Ok(()),
         Some(me) if me.state == NodeState::Removed => {
-            if !progress.reported_removal {
-                progress.reported_removal = true;
-                tracing::error!("node was removed from its cluster, its data can be deleted");
-            }
+            removal::note_removal(context);
             return Ok(());
         }
         Some(me) => {
@@ -91,6 +87,10 @@ async fn check_membership(
 
 pub(super) fn connect_members(context: &NodeContext) -> Result<(), RequestError> {
     let mut others = cluster::list_others(context)?;
+    if let Some(state) = cluster::load_state(context)? {
+        // Each attempt would break this node's connection to the new owner of the address.
+        others.retain(|(node, _)| !state.has_lost_address(*node));
+    }
     context.moved_nodes.correct(&mut others);
     context.peers.set_nodes(&others);
     Ok(())

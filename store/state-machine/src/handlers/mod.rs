@@ -13,6 +13,7 @@ pub(crate) mod assignments;
 pub mod certificates;
 pub(crate) mod checkpoints;
 pub(crate) mod chunks;
+pub(crate) mod dead_nodes;
 pub mod events;
 pub(crate) mod expiry;
 pub mod gc;

@@ -7,7 +7,7 @@ use tidepool_proto::wire::array;
 use tidepool_proto::{ErrorKind, NodeId};
 
 use super::{HandlerResult, accept, accept_unchanged, check_len, refuse};
-use crate::cluster::{ClusterState, MAX_TOKENS, NodeRecord, TokenRecord};
+use crate::cluster::{ClusterState, Death, MAX_TOKENS, NodeRecord, TokenRecord};
 use crate::command::op;
 use crate::keys;
 use crate::kv::{KvRead, Write};
@@ -141,8 +141,9 @@ pub(crate) fn add_node(state: &dyn KvRead, c: &op::AddNode, now_ms: u64) -> Hand
             format!("the cluster has reached its limit of {MAX_NODES} nodes"),
         );
     }
-    let has_addr = |n: &&NodeRecord| n.state != NodeState::Removed && n.addr == c.addr;
-    if let Some(other) = cluster.nodes.iter().find(has_addr) {
+    // A dead node stays a member until it has a successor, which may need its address.
+    let has_addr = |n: &&NodeRecord| n.addr == c.addr && !cluster.dead.contains_key(&n.id);
+    if let Some(other) = cluster.members().find(has_addr) {
         return refuse(
             ErrorKind::Conflict,
             format!(
@@ -164,7 +165,8 @@ pub(crate) fn add_node(state: &dyn KvRead, c: &op::AddNode, now_ms: u64) -> Hand
     save_cluster(Reply::Node(node), &cluster)
 }
 
-/// Changes the address or the state of a node. A removed node stays removed.
+/// Changes the address or the state of a node. A removed node stays removed. Any change, and any
+/// sign of life, ends the replacement of a dead node.
 pub(crate) fn update_node(state: &dyn KvRead, c: &op::SetNode) -> HandlerResult {
     let id = NodeId(c.node);
     let mut cluster = load_cluster(state)?;
@@ -186,7 +188,11 @@ pub(crate) fn update_node(state: &dyn KvRead, c: &op::SetNode) -> HandlerResult 
     } else if before.state == NodeState::Removed {
         return refuse(ErrorKind::Conflict, format!("node {id} was removed"));
     }
-    if *node == before {
+    let death = cluster.dead.remove(&id);
+    if c.only_joining && death == Some(Death::Drained) {
+        node.state = NodeState::Active;
+    }
+    if *node == before && death.is_none() {
         return accept_unchanged(Reply::Done);
     }
     placement::rebalance(&mut cluster);

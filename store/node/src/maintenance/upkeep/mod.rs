@@ -1,10 +1,11 @@
-//! The work that a node does by itself: it applies automatic retention rules, and starts
-//! collections and scrubs. See `docs/design/26-upkeep.md`.
+//! The work that a node does by itself: it applies automatic retention rules, starts collections
+//! and scrubs, and replaces dead nodes. See `docs/design/26-upkeep.md`.
 //!
 //! | task | runs on | file |
 //! |---|---|---|
 //! | removes checkpoints and images | the leader of the meta group | `retention`, `images` |
 //! | starts collections | the leader of the meta group | `collections` |
+//! | replaces dead nodes | the leader of the meta group | `mending` |
 //! | lets turns, sandboxes and tombstones expire | the leader of each shard | `expiry` |
 //! | watches the disk, and asks for collections | every node | `disk`, `forecast` |
 //! | starts scrubs | every node | `scrubs` |
@@ -17,6 +18,7 @@ mod expiry;
 mod forecast;
 mod group;
 mod images;
+mod mending;
 mod removal_tally;
 mod report;
 mod retention;
@@ -39,6 +41,7 @@ use crate::request_error::RequestError;
 use collections::Collections;
 use disk::DiskWatch;
 use expiry::Expirer;
+use mending::Mending;
 use retention::Retainer;
 use scrubs::Scrubs;
 
@@ -49,6 +52,7 @@ pub(crate) struct Upkeep {
     expirer: Arc<Expirer>,
     disk: Arc<DiskWatch>,
     scrubs: Arc<Scrubs>,
+    mending: Arc<Mending>,
     collect_every: Duration,
     started_ms: u64,
 }
@@ -68,6 +72,7 @@ impl Upkeep {
             collections: Arc::new(Collections::new(own, collector, retainer.clone(), every)),
             expirer: Arc::new(Expirer::new(context.clone(), options.keep_tombstones)),
             scrubs: Arc::new(Scrubs::new(scrubber, disk.clone(), config)),
+            mending: Arc::new(Mending::new(context.clone(), options.replace_node_after)),
             context,
             retainer,
             disk,
@@ -82,6 +87,7 @@ impl Upkeep {
         tasks.spawn(self.expirer.clone().run());
         tasks.spawn(self.disk.clone().run());
         tasks.spawn(self.scrubs.clone().run());
+        tasks.spawn(self.mending.clone().run());
     }
 
     /// Orders a collection, and waits a moment for its end.
@@ -96,6 +102,7 @@ impl Upkeep {
             disk: self.disk.read_state(),
             scrub: self.scrubs.read_state(),
             failures: failures.into_iter().flatten().collect(),
+            mending: self.mending.describe_wait(),
             collect_every: self.collect_every,
             started_ms: self.started_ms,
         };

@@ -11,6 +11,7 @@ use super::group::load_local_rules;
 use super::scrubs::ScrubState;
 use crate::context::NodeContext;
 use crate::maintenance::gc::load_report;
+use crate::membership::removal::describe_removal;
 use crate::replication::driver::now_ms;
 use crate::request_error::RequestError;
 
@@ -24,6 +25,8 @@ pub(super) struct Observed {
     pub(super) scrub: ScrubState,
     /// Tasks that keep failing, one sentence each.
     pub(super) failures: Vec<String>,
+    /// The reason why the replacement of a dead node waits.
+    pub(super) mending: Option<Condition>,
     pub(super) collect_every: Duration,
     /// The start of this node.
     pub(super) started_ms: u64,
@@ -56,6 +59,8 @@ pub(super) fn build_report(
     conditions.extend(describe_collection(&collection, &observed, now_ms()));
     conditions.extend(describe_damage(&node, scrub, observed.scrub.damage_ms));
     conditions.extend(context.events.describe_delay(&node));
+    conditions.extend(observed.mending.clone());
+    conditions.extend(describe_removal(context));
     Ok(UpkeepReport {
         status: UpkeepStatus {
             free_bytes: disk.free_bytes,
@@ -154,6 +159,7 @@ mod tests {
             },
             scrub: ScrubState::default(),
             failures: Vec::new(),
+            mending: None,
             collect_every: Duration::from_secs(3600),
             started_ms: DAY_MS,
         };

@@ -28,10 +28,14 @@ pub(crate) enum Fault {
     Pause,
     LeaderTransfer,
     NodeLoss,
+    /// A node is down or cut off for so long that the store may replace it.
+    Absence,
+    Upgrade,
 }
 
 impl Fault {
-    const ALL: [Fault; 14] = [
+    /// The faults that any seed may select.
+    const COMMON: [Fault; 14] = [
         Fault::Crash,
         Fault::TornWrite,
         Fault::CrashAll,
@@ -65,6 +69,8 @@ impl Fault {
             Fault::Pause => "pause",
             Fault::LeaderTransfer => "leader moved",
             Fault::NodeLoss => "death",
+            Fault::Absence => "long absence",
+            Fault::Upgrade => "upgrade",
         }
     }
 }
@@ -88,20 +94,36 @@ pub(crate) struct FaultPlan {
     pub(crate) has_clock_drift: bool,
     /// Nodes join and leave.
     pub(crate) changes_membership: bool,
+    /// The end of the last long absence, in microseconds of the world's time.
+    pub(crate) absence_end_us: u64,
+    /// The release that each node gets at its next start.
+    pub(crate) release: u32,
     pub(crate) counts: BTreeMap<&'static str, u64>,
 }
 
 impl FaultPlan {
-    pub(crate) fn new(rng: &mut Rng) -> Self {
-        Self {
-            selected: Fault::ALL.into_iter().filter(|_| rng.chance(60)).collect(),
+    pub(crate) fn new(rng: &mut Rng, mends: bool) -> Self {
+        let mut plan = Self {
+            selected: Fault::COMMON
+                .into_iter()
+                .filter(|_| rng.chance(60))
+                .collect(),
             max_interval_ms: [600, 2000, 5000][rng.below(3) as usize],
             last_number: 0,
             lasting: BTreeMap::new(),
             has_clock_drift: rng.chance(50),
             changes_membership: rng.chance(60),
+            absence_end_us: 0,
+            release: 0,
             counts: BTreeMap::new(),
+        };
+        if mends {
+            plan.selected
+                .extend([Fault::NodeLoss, Fault::Absence, Fault::Absence]);
+            plan.selected
+                .extend(rng.chance(50).then_some(Fault::Upgrade));
         }
+        plan
     }
 
     /// Adds a fault in effect and returns its number.

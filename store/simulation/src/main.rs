@@ -18,6 +18,9 @@ struct Args {
     /// Number of nodes at the start [default: 3 or 5, by seed]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=9))]
     nodes: Option<u64>,
+    /// Whether the stores replace dead nodes by themselves [default: half of them, by seed]
+    #[arg(long, value_name = "BOOL")]
+    mends: Option<bool>,
     /// Number of events before all faults end and the cluster must converge
     #[arg(long, default_value_t = 10_000)]
     steps: u64,
@@ -65,6 +68,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let plan = Plan {
         seeds: args.seeds.clone(),
         nodes: args.nodes,
+        mends: args.mends,
         steps: args.steps,
         trace: args.trace,
         bug: args.bug,
@@ -95,15 +99,18 @@ fn main() -> anyhow::Result<ExitCode> {
 /// Prints a violation and the command that replays it.
 fn print_violation(args: &Args, outcome: &Outcome, reason: &str) {
     let nodes = args.nodes.map(|n| format!(" --nodes {n}"));
+    let mends = args.mends.map(|m| format!(" --mends {m}"));
     let bug = args.bug.map(|b| format!(" --bug {b:?}"));
     eprintln!(
         "VIOLATION in seed {seed} at step {step}: {reason}\n  replay: \
-         tidepool-store-simulation --seeds {seed}..{end} --steps {steps}{nodes}{bug} --trace",
+         tidepool-store-simulation --seeds {seed}..{end} --steps {steps}{nodes}{mends}{bug} \
+         --trace",
         seed = outcome.seed,
         step = outcome.steps,
         end = outcome.seed + 1,
         steps = args.steps,
         nodes = nodes.unwrap_or_default(),
+        mends = mends.unwrap_or_default(),
         bug = bug.unwrap_or_default(),
     );
 }

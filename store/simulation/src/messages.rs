@@ -1,11 +1,14 @@
 //! Messages between nodes, and between clients and nodes.
 
+use std::time::Duration;
+
 use tidepool_proto::hosts::Assignment;
 use tidepool_proto::{
     CheckpointId, ChunkName, GcRound, GroupId, HostId, HostRun, NodeId, SandboxId, TurnNo,
 };
 use tidepool_store_raft::{FetchId, LogIndex, Page, PageRequest, Rejection};
 use tidepool_store_state_machine::expiry::Ages;
+use tidepool_store_state_machine::mending::NodeView;
 use tidepool_store_state_machine::{Refusal, Reply, SandboxState, SessionState, op};
 
 /// A call of a client. Each number is used once in a world.
@@ -56,6 +59,14 @@ pub(crate) enum Packet {
     },
     Repair {
         names: Vec<ChunkName>,
+    },
+    /// The leader of the meta group asks for a node's view. The time names its survey.
+    Survey {
+        began: Duration,
+    },
+    View {
+        began: Duration,
+        view: Box<NodeView>,
     },
 }
 

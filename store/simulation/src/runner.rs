@@ -21,6 +21,8 @@ pub struct Plan {
     pub seeds: Range<u64>,
     /// The number of nodes at the start. Without a value it is three or five, by seed.
     pub nodes: Option<u64>,
+    /// Whether the stores mend themselves. Without a value, half of them do.
+    pub mends: Option<bool>,
     pub steps: u64,
     pub trace: bool,
     /// A deliberate bug, to test the checker.
@@ -106,6 +108,7 @@ pub fn run(plan: &Plan, on_outcome: impl Fn(&Outcome) + Sync) -> Summary {
                     let cfg = Config {
                         seed,
                         nodes: plan.nodes.unwrap_or(3 + seed % 2 * 2),
+                        mends: plan.mends.unwrap_or(seed % 8 >= 4),
                         steps: plan.steps,
                         trace: plan.trace,
                     };

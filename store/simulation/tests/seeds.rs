@@ -9,6 +9,7 @@ fn new_plan(seeds: std::ops::Range<u64>, bug: Option<Bug>) -> Plan {
     Plan {
         seeds,
         nodes: None,
+        mends: Some(false),
         steps: 10_000,
         trace: false,
         bug,
@@ -31,7 +32,11 @@ fn run_plan(plan: &Plan) -> (Summary, Vec<String>) {
 
 #[test]
 fn quick_seeds_have_no_violations() {
-    let (summary, violations) = run_plan(&new_plan(0..100, None));
+    let plan = Plan {
+        mends: None,
+        ..new_plan(0..100, None)
+    };
+    let (summary, violations) = run_plan(&plan);
     assert_eq!(violations, Vec::<String>::new());
     // A run in which nothing happens would prove nothing.
     for event in [
@@ -50,6 +55,8 @@ fn quick_seeds_have_no_violations() {
     }
     assert!(summary.checked["splits"] > 10, "{summary:?}");
     assert!(summary.checked["moved"] > 100, "{summary:?}");
+    assert!(summary.checked["replaced"] > 20, "{summary:?}");
+    assert!(summary.checked["revived"] > 0, "{summary:?}");
     assert_eq!(summary.seeds, 100);
 }
 
@@ -57,6 +64,13 @@ fn quick_seeds_have_no_violations() {
 fn cluster_converges_after_the_sender_of_a_snapshot_died() {
     let (_, violations) = run_plan(&new_plan(7020..7021, None));
     assert_eq!(violations, Vec::<String>::new());
+}
+
+#[test]
+fn cluster_converges_after_a_second_death_beside_a_change_of_members() {
+    let (summary, violations) = run_plan(&new_plan(287_057..287_058, None));
+    assert_eq!(violations, Vec::<String>::new());
+    assert!(summary.faults["death"] > 0, "{summary:?}");
 }
 
 #[test]
@@ -103,6 +117,26 @@ fn deliberate_bugs_are_found_within_a_number_of_seeds() {
         }
         let (summary, violations) = run_plan(&new_plan(0..seeds, Some(bug)));
         assert!(!violations.is_empty(), "{bug:?} was not found: {summary:?}");
+        eprintln!("{bug:?} is found by {}", violations[0]);
+    }
+}
+
+#[test]
+fn deliberate_bugs_of_a_store_that_mends_itself_are_found() {
+    // Each search begins at the seed that found the bug last time.
+    for (bug, likely, finding) in [
+        (Bug::MendEarly, 1, "but it answered"),
+        (Bug::MendDuringUpgrade, 25, "during an upgrade"),
+        (Bug::MendWithoutSuccessor, 0, "leaves only"),
+        (Bug::RemoveBeforeCopy, 2, "still votes"),
+    ] {
+        let plan = Plan {
+            mends: Some(true),
+            ..new_plan(likely..likely + 200, Some(bug))
+        };
+        let (summary, violations) = run_plan(&plan);
+        let is_found = violations.iter().any(|text| text.contains(finding));
+        assert!(is_found, "{bug:?}: {violations:?}, {summary:?}");
         eprintln!("{bug:?} is found by {}", violations[0]);
     }
 }

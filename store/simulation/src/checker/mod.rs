@@ -11,33 +11,41 @@
 //! - `raft_rules`: leaders, votes and terms
 //! - `refounding`: the losses of a refounding, and the start of the new history
 //! - `retention`: the deletions of automatic retention
+//! - `mending`: the replacement of dead nodes
 //! - `copies`: the running copies of sandboxes
 
 mod copies;
+mod mending;
 mod needed_chunks;
 mod raft_rules;
 mod reference;
 mod refounding;
 pub(crate) mod retention;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 
+use prost::Message as _;
 use raft::eraftpb::{Entry, Message};
+use tidepool_proto::cluster::NodeState;
 use tidepool_proto::hosts::{Assignment, Host};
 use tidepool_proto::{ChunkName, GcRound, GroupId, HostId, NodeId, SandboxId, TurnNo};
 use tidepool_store_raft::{INITIAL_LOG_POSITION, LogIndex};
 use tidepool_store_state_machine::hosts::{decode_host, host_state, load_assignment};
 use tidepool_store_state_machine::keys::{self, Table};
-use tidepool_store_state_machine::{ClusterState, ShardMap, gc};
+use tidepool_store_state_machine::mending::Step;
+use tidepool_store_state_machine::{ClusterState, Command, ShardMap, gc};
 
 use crate::content::Content;
 use crate::disk::{Body, Replica, SimDisk, WriteObserver};
 use crate::rng::hash;
 use copies::RunningCopies;
+use mending::MendingRules;
 use needed_chunks::NeededChunks;
 use raft_rules::RaftRules;
-use reference::{Reference, chunk_of_key};
+use reference::{Reference, RowChange, chunk_of_key};
 
 /// A turn whose commit was acknowledged to a client.
 struct AcknowledgedTurn {
@@ -54,6 +62,9 @@ pub(crate) struct Checker {
     needed: NeededChunks,
     raft_rules: RaftRules,
     acknowledged: Vec<AcknowledgedTurn>,
+    /// The nodes that the committed list shows as removed.
+    removed_nodes: BTreeSet<NodeId>,
+    pub(crate) mending: MendingRules,
     pub(crate) copies: RunningCopies,
     pub(crate) stats: Stats,
 }
@@ -87,6 +98,10 @@ pub struct Stats {
     pub splits: u64,
     /// Chunks that a split moved to another shard.
     pub moved: u64,
+    /// Dead nodes that the store removed by itself.
+    pub replaced: u64,
+    /// Nodes that came back after the store had drained them.
+    pub revived: u64,
 }
 
 impl Checker {
@@ -113,6 +128,8 @@ impl Checker {
             needed: NeededChunks::new(content),
             raft_rules: RaftRules::default(),
             acknowledged: Vec::new(),
+            removed_nodes: BTreeSet::new(),
+            mending: MendingRules::default(),
             copies: RunningCopies::default(),
             stats: Stats::default(),
         }
@@ -161,6 +178,7 @@ impl Checker {
         for change in &changes {
             if change.key == keys::cluster() {
                 self.follow_split()?;
+                self.follow_nodes(entry, change)?;
             }
             if let Some(name) = chunk_of_key(&change.key)
                 && self.check_place(group, &name, change.new.is_some())?
@@ -179,6 +197,35 @@ impl Checker {
             }
         }
         Ok(())
+    }
+
+    /// Checks an entry that has changed the cluster's record, and notes the removed nodes.
+    fn follow_nodes(&mut self, entry: &Entry, change: &RowChange) -> Result<(), String> {
+        let decode = |row: &Option<Vec<u8>>| ClusterState::decode(row.as_ref()?).ok();
+        let op = Command::decode(&*entry.data).ok().and_then(|c| c.op);
+        let (Some(op), Some(old), Some(new)) = (op, decode(&change.old), decode(&change.new))
+        else {
+            return Err("the change of the cluster's record is unreadable".into());
+        };
+        let removed = new.nodes.iter().filter(|n| n.state == NodeState::Removed);
+        self.removed_nodes = removed.map(|n| n.id).collect();
+        (self.mending).check_change(&op, &old, &new, &mut self.stats)
+    }
+
+    pub(crate) fn is_removed(&self, node: NodeId) -> bool {
+        self.removed_nodes.contains(&node)
+    }
+
+    /// Checks a step that the leader of the meta group proposes after the time of a `survey`.
+    pub(crate) fn check_mending_step(
+        &mut self,
+        node: NodeId,
+        step: Step,
+        survey: Range<Duration>,
+        replace_after: Duration,
+    ) {
+        let result = (self.mending).check_step(node, step, survey, replace_after);
+        self.report_on_error(result);
     }
 
     /// Takes the map of the shards from the cluster's record. Once a split has ended, every chunk
@@ -513,6 +560,7 @@ impl WriteObserver for Checker {
                 self.report_violation(format!("entry {next} of group {group}: {reason}"));
             }
         }
+        self.mending.note_members(group, replica);
         self.stats.states += 1;
         self.stats.snapshots += u64::from(from.is_none());
         if let Some(reference) = self.references.get(&group) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidepool_proto::cluster::NodeState;
 use tidepool_proto::{GroupId, NodeId};
+use tidepool_store_state_machine::mending::find_lack_of_nodes;
 use tidepool_store_state_machine::{ClusterState, Reply, keys, op};
 
 use super::{Effect, SimClient, Task};
@@ -14,41 +15,57 @@ use crate::messages::{RequestError, RequestResult};
 const MAX_NODES: usize = 7;
 const MIN_NODES: usize = 3;
 
-/// Runs until the world ends. Without `changes_membership` it only replaces lost nodes.
-pub(crate) fn admin(client: SimClient, changes_membership: bool) -> Task {
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Duties {
+    /// The operator also adds and drains nodes while none is lost.
+    pub(crate) changes_membership: bool,
+    /// Otherwise the store removes lost nodes, and the operator only supplies new ones.
+    pub(crate) removes_lost_nodes: bool,
+}
+
+/// Runs until the world ends.
+pub(crate) fn admin(client: SimClient, duties: Duties) -> Task {
     Box::pin(async move {
         loop {
             match client.env.is_ending.get() {
                 true => client.pause(100, 500).await,
                 false => client.pause(2000, 9000).await,
             }
-            let _ = client.administer(changes_membership).await;
+            let _ = client.administer(duties).await;
         }
     })
 }
 
 impl SimClient {
     /// Takes the most urgent step: lost nodes, then joining ones, then draining ones, then growth.
-    async fn administer(&self, changes_membership: bool) -> RequestResult<()> {
+    async fn administer(&self, duties: Duties) -> RequestResult<()> {
         let cluster = self.read_cluster().await?;
         let nodes_in = |state: NodeState| {
             let nodes = cluster.nodes.iter();
             nodes.filter(move |n| n.state == state).map(|n| n.id)
         };
+        if !duties.removes_lost_nodes {
+            self.take_removed_nodes_away(&cluster);
+        }
         let lost = self.env.directory.borrow().lost_nodes.clone();
         for node in nodes_in(NodeState::Joining) {
             self.push_effect(Effect::StartNode(node));
         }
-        if let Some(node) = cluster.nodes.iter().find(|n| lost.contains(&n.id)) {
+        if duties.removes_lost_nodes
+            && let Some(node) = cluster.nodes.iter().find(|n| lost.contains(&n.id))
+        {
             return self.replace_lost_node(node.id, node.state).await;
         }
         if let Some(node) = nodes_in(NodeState::Joining).find(|n| !lost.contains(n)) {
             return self.activate_joining_node(node).await;
         }
+        if !lost.is_empty() || !cluster.dead.is_empty() {
+            return self.supply_successor(&cluster).await;
+        }
         if let Some(node) = nodes_in(NodeState::Draining).next() {
             return self.finish_draining(node).await;
         }
-        if self.env.is_ending.get() || !changes_membership {
+        if self.env.is_ending.get() || !duties.changes_membership {
             return Ok(());
         }
         let active: Vec<NodeId> = nodes_in(NodeState::Active).collect();
@@ -80,6 +97,34 @@ impl SimClient {
         let mut directory = self.env.directory.borrow_mut();
         directory.lost_nodes.retain(|n| *n != node);
         directory.finished_operations += 1;
+        Ok(())
+    }
+
+    /// Forgets the lost nodes that the store has removed. Those that came back too late run on for
+    /// a while.
+    fn take_removed_nodes_away(&self, cluster: &ClusterState) {
+        let is_member = |id: &NodeId| {
+            cluster
+                .node(*id)
+                .is_none_or(|n| n.state != NodeState::Removed)
+        };
+        let mut directory = self.env.directory.borrow_mut();
+        directory.lost_nodes.retain(is_member);
+        for node in directory.nodes.iter().filter(|id| !is_member(id)) {
+            if self.chance(50) {
+                self.push_effect(Effect::StopNode(*node));
+            }
+        }
+    }
+
+    /// Adds a node if the store waits for one, and sometimes before that.
+    async fn supply_successor(&self, cluster: &ClusterState) -> RequestResult<()> {
+        let is_early = cluster.dead.is_empty() && !self.env.is_ending.get() && self.chance(30);
+        if find_lack_of_nodes(cluster).is_some()
+            || (is_early && cluster.members().count() < MAX_NODES)
+        {
+            self.add_node().await?;
+        }
         Ok(())
     }
 

@@ -39,7 +39,7 @@ use crate::content::Content;
 use crate::messages::{Answer, CallId, Query, Request, RequestError, RequestResult};
 use crate::rng::Rng;
 
-pub(crate) use admin::admin;
+pub(crate) use admin::{Duties, admin};
 pub(crate) use collector::collector;
 pub(crate) use expirer::expirer;
 pub(crate) use fleet::fleet_host;

@@ -5,12 +5,14 @@
 //! its disk took; output that depends on the write leaves after that time.
 //!
 //! - `hosts`: leases of hosts, and the supervisor
+//! - `mending`: the replacement of dead nodes
 //! - `peers`: messages of other nodes
 //! - `requests`: requests of clients
 //! - `queries`: reads of a group's state
 //! - `scrub`: detection and repair of damaged bodies
 
 mod hosts;
+mod mending;
 mod peers;
 mod queries;
 mod requests;
@@ -35,6 +37,7 @@ use crate::content::Content;
 use crate::disk::SimDisk;
 use crate::messages::{Answer, CallId, Packet, ProcessFetch, Request, RequestResult};
 use crate::rng::Rng;
+use mending::Mending;
 use peers::SnapshotView;
 use requests::{PendingPut, PendingRead, Proposer};
 
@@ -44,6 +47,8 @@ pub(crate) const WORLD_START_MS: u64 = 1_800_000_000_000;
 const TICKS_PER_PLACEMENT: u64 = 40;
 /// The leader of the meta group runs the supervisor once in this many ticks.
 const TICKS_PER_SUPERVISION: u64 = 4;
+/// It surveys the nodes once in this many ticks.
+const TICKS_PER_SURVEY: u64 = 7;
 /// The time that a node needs for its inbox, without the disk.
 const PROCESSING_US: u64 = 30;
 
@@ -53,6 +58,8 @@ pub(crate) struct NodeEnv {
     pub(crate) content: Rc<Content>,
     pub(crate) checker: Rc<RefCell<Checker>>,
     pub(crate) log_bounds: LogBounds,
+    /// The time after which the store replaces a silent node, if it mends itself.
+    pub(crate) replace_after: Option<Duration>,
 }
 
 /// An input of a node.
@@ -101,6 +108,7 @@ pub(crate) struct NodeConfig {
     pub(crate) run: u64,
     pub(crate) clock: Clock,
     pub(crate) election_ticks: usize,
+    pub(crate) release: u32,
     pub(crate) now_us: u64,
 }
 
@@ -127,6 +135,7 @@ pub(crate) struct Node {
     /// makes it repeat them.
     placed_cluster: Option<Vec<u8>>,
     removed_nodes: BTreeSet<NodeId>,
+    mending: Mending,
     leases: Leases,
     /// Pending reads that each start a supervisor pass.
     supervisions: BTreeSet<CallToken>,
@@ -160,6 +169,7 @@ impl Node {
             election_ticks: config.election_ticks,
             clock: config.clock,
             raft,
+            mending: Mending::new(env.replace_after, config.release),
             env,
             rng,
             inbox: VecDeque::new(),
@@ -238,6 +248,9 @@ impl Node {
                 if self.ticks.is_multiple_of(TICKS_PER_SUPERVISION) {
                     self.start_supervision(now_ms)?;
                 }
+                if self.ticks.is_multiple_of(TICKS_PER_SURVEY) {
+                    self.advance_mending(now_ms)?;
+                }
                 let has_room = !self.raft.disk().is_full;
                 self.raft.handle(now_ms, Input::Room(has_room))?;
                 self.raft.handle(now_ms, Input::Tick)
@@ -272,6 +285,9 @@ impl Node {
                 if result.is_ok() {
                     self.supervise_hosts(now_ms)?;
                 }
+            }
+            Action::ReadReady { token, result } if self.mending.waits_for_read(token) => {
+                self.open_survey(result.is_ok());
             }
             Action::ReadReady { token, result } => self.finish_read(token, result),
             Action::FetchBodies(BodyFetch {

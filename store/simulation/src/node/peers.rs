@@ -35,6 +35,7 @@ impl Node {
         from: NodeId,
         packet: Packet,
     ) -> Result<(), MultiRaftError> {
+        self.mending.note_packet(from, self.uptime);
         match packet {
             Packet::Envelopes(envelopes) => self.handle_envelopes(now_ms, from, envelopes)?,
             Packet::FetchBodies {
@@ -76,6 +77,11 @@ impl Node {
             Packet::Bodies { .. } | Packet::Page { .. } | Packet::NoPage { .. } => {}
             Packet::FetchRepair { names } => self.send_repair(from, names),
             Packet::Repair { names } => self.repair_bodies(names),
+            Packet::Survey { began } => {
+                let view = Box::new(self.describe_view());
+                self.send(from, Packet::View { began, view });
+            }
+            Packet::View { began, view } => self.accept_view(from, began, *view),
         }
         Ok(())
     }

@@ -24,6 +24,7 @@ pub(super) enum Proposer {
     Supervisor {
         lost: Option<tidepool_proto::HostRun>,
     },
+    Mender,
     Put(CallToken),
 }
 
@@ -181,6 +182,7 @@ impl Node {
                     self.env.checker.borrow_mut().check_lost_run(run, now_us);
                 }
             }
+            Some(Proposer::Mender) => {}
             Some(Proposer::Put(id)) => self.finish_put(now_ms, id, result)?,
             None => self.report_violation(format!(
                 "node {} answers the unknown or finished proposal {token}",

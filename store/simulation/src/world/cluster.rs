@@ -4,13 +4,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raft::eraftpb::{ConfChangeType, ConfChangeV2, EntryType};
+use raft_prost::Message as _;
 use tidepool_proto::cluster::NodeState;
 use tidepool_proto::{ChunkName, GroupId, NodeId};
 use tidepool_store_raft::{GroupStatus, Members as _};
 use tidepool_store_state_machine::{ClusterState, Layout, ShardMap, placement};
 
-use super::machine::{Machine, Process};
-use crate::disk::{Body, SimDisk};
+use super::machine::Machine;
+use crate::disk::{Body, Replica, SimDisk};
 use crate::node::{Node, NodeEnv};
 
 pub(super) struct Cluster {
@@ -36,8 +38,15 @@ impl Cluster {
         self.machines.get_mut(&id)?.disk_mut()
     }
 
+    /// Returns the disks that the cluster can use. A removed node may run, but is refused.
+    fn member_disks(&self) -> impl Iterator<Item = (NodeId, &SimDisk)> + Clone {
+        let is_removed = |id: &NodeId| self.node_env.checker.borrow().is_removed(*id);
+        let members = self.machines.iter().filter(move |(id, _)| !is_removed(id));
+        members.filter_map(|(id, machine)| Some((*id, machine.disk()?)))
+    }
+
     fn disks(&self) -> impl Iterator<Item = &SimDisk> {
-        self.machines.values().filter_map(Machine::disk)
+        self.member_disks().map(|(_, disk)| disk)
     }
 
     /// Lists the nodes whose machines are not lost.
@@ -100,8 +109,8 @@ impl Cluster {
     /// groups, the lower count applies.
     pub(super) fn count_other_copies(&self, node: NodeId, name: &ChunkName) -> usize {
         let checker = self.node_env.checker.borrow();
-        let others = self.machines.iter().filter(|(id, _)| **id != node);
-        let disks = others.filter_map(|(_, machine)| machine.disk());
+        let others = self.member_disks().filter(|(id, _)| *id != node);
+        let disks = others.map(|(_, disk)| disk);
         let count = |group| {
             disks
                 .clone()
@@ -112,31 +121,24 @@ impl Cluster {
         groups.map(count).min().unwrap_or(0)
     }
 
-    /// Whether the cluster can survive the loss of a node: each known list of voters keeps a
-    /// majority and at least two, and each recorded chunk has a whole body elsewhere.
+    /// Whether the cluster can survive the loss of a node: each present or coming list of voters
+    /// keeps a majority and at least two, and each recorded chunk has a whole body elsewhere.
     pub(super) fn can_lose(&self, node: NodeId) -> bool {
-        let survives = |id: &NodeId| {
-            let machine = self.machines.get(id);
-            *id != node && machine.is_some_and(|m| !matches!(m.process, Process::Lost))
-        };
-        let keeps_majority = |voters: &[u64]| {
-            let surviving = voters.iter().filter(|v| survives(&NodeId(**v))).count();
+        let survives = |id: &NodeId| *id != node && self.member_disks().any(|(n, _)| n == *id);
+        let keeps_majority = |voters: &[NodeId]| {
+            let surviving = voters.iter().filter(|v| survives(v)).count();
             voters.is_empty() || (surviving > voters.len() / 2 && surviving >= 2)
         };
-        let mut members = self
-            .disks()
-            .flat_map(SimDisk::replicas)
-            .filter_map(|(_, replica)| replica.members.as_ref());
-        let groups_survive =
-            members.all(|m| keeps_majority(&m.voters) && keeps_majority(&m.voters_outgoing));
+        let replicas = self.disks().flat_map(SimDisk::replicas);
+        let mut lists: Vec<Vec<NodeId>> = replicas.flat_map(|(_, r)| list_voters(r)).collect();
         let checker = self.node_env.checker.borrow();
-        let layout = checker.cluster().and_then(|cluster| cluster.layout);
-        let mut founders = layout.iter().flat_map(Layout::list_founders);
-        let new_groups_start =
-            founders.all(|(_, nodes)| keeps_majority(&Vec::from_iter(nodes.iter().map(|n| n.0))));
+        if let Some(cluster) = checker.cluster() {
+            let founders = cluster.layout.iter().flat_map(Layout::list_founders);
+            lists.extend(founders.map(|(_, nodes)| nodes.to_vec()));
+            lists.extend(placement::targets(&cluster).map(|target| target.voters));
+        }
         let mut recorded = checker.recorded_chunks();
-        groups_survive
-            && new_groups_start
+        lists.iter().all(|voters| keeps_majority(voters))
             && recorded.all(|name| self.count_other_copies(node, name) >= 1)
     }
 
@@ -152,6 +154,9 @@ impl Cluster {
             if node.state == NodeState::Active && running.is_none() {
                 return Err(format!("node {} does not run", node.id));
             }
+        }
+        if !cluster.dead.is_empty() {
+            return Err(format!("nodes count as dead: {:?}", cluster.dead));
         }
         let map = self.shard_map();
         if map.is_splitting()
@@ -224,6 +229,27 @@ impl Cluster {
     }
 }
 
+/// Lists the sets of voters whose majority a replica needs, now or after a change in its log.
+fn list_voters(replica: &Replica) -> Vec<Vec<NodeId>> {
+    let Some(members) = &replica.members else {
+        return Vec::new();
+    };
+    let mut voters: Vec<NodeId> = members.voters().collect();
+    let outgoing = members.voters_outgoing.iter().copied().map(NodeId);
+    let mut lists = vec![voters.clone(), outgoing.collect()];
+    let unapplied = replica.entries.range(replica.applied.next()..);
+    for (_, entry) in unapplied.filter(|(_, e)| e.entry_type() == EntryType::EntryConfChangeV2) {
+        let change = ConfChangeV2::decode(&*entry.data).expect("leaders propose valid changes");
+        for single in change.changes {
+            let node = NodeId(single.node_id);
+            voters.retain(|voter| *voter != node);
+            voters.extend((single.change_type() == ConfChangeType::AddNode).then_some(node));
+        }
+        lists.push(voters.clone());
+    }
+    lists
+}
+
 /// Whether a group has exactly these members and no membership change in progress.
 fn has_members(status: &GroupStatus, voters: &[NodeId], learners: &[NodeId]) -> bool {
     fn sort(nodes: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
@@ -234,4 +260,40 @@ fn has_members(status: &GroupStatus, voters: &[NodeId], learners: &[NodeId]) -> 
     sort(status.conf.voters()) == sort(voters.iter().copied())
         && sort(status.conf.learners()) == sort(learners.iter().copied())
         && status.conf.voters_outgoing.is_empty()
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::eraftpb::{ConfChangeSingle, ConfState, Entry};
+    use tidepool_store_raft::LogIndex;
+
+    use super::*;
+
+    #[test]
+    fn voters_of_a_change_that_waits_in_the_log_count() {
+        let changes = [
+            (ConfChangeType::AddNode, 6),
+            (ConfChangeType::RemoveNode, 5),
+        ];
+        let changes = changes.map(|(kind, node_id)| ConfChangeSingle {
+            change_type: kind as i32,
+            node_id,
+        });
+        let change = ConfChangeV2 {
+            changes: changes.to_vec(),
+            ..ConfChangeV2::default()
+        };
+        let entry = Entry {
+            entry_type: EntryType::EntryConfChangeV2 as i32,
+            data: change.encode_to_vec(),
+            ..Entry::default()
+        };
+        let mut replica = Replica::default();
+        replica.members = Some(ConfState::from((vec![3, 4, 5], vec![6])));
+        replica.entries.insert(LogIndex(1), entry);
+        let lists = list_voters(&replica);
+        for voters in [[3, 4, 5], [3, 4, 6]] {
+            assert!(lists.contains(&voters.map(NodeId).to_vec()), "{lists:?}");
+        }
+    }
 }

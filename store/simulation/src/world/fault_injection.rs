@@ -5,6 +5,7 @@ use tidepool_proto::{ChunkName, GroupId, NodeId};
 use super::World;
 use super::machine::{Machine, Process};
 use super::queue::Event;
+use super::setup::grows;
 use crate::disk::SimDisk;
 use crate::faults::{Fault, LastingFault};
 use crate::network::Link;
@@ -75,19 +76,65 @@ impl World {
                 }
             }
             Fault::LeaderTransfer => self.transfer_leader(running),
-            Fault::NodeLoss => {
-                let has_lost_node = !self.client_env.directory.borrow().lost_nodes.is_empty();
-                if has_lost_node || !self.cluster.can_lose(node) {
-                    return false;
-                }
-                if let Some(machine) = self.cluster.machines.get_mut(&node) {
-                    machine.process = Process::Lost;
-                }
-                let mut directory = self.client_env.directory.borrow_mut();
-                directory.lost_nodes.push(node);
-            }
+            Fault::NodeLoss => return self.lose_node(node),
+            Fault::Absence => return self.begin_absence(node, running),
+            Fault::Upgrade => self.advance_upgrade(),
         }
         true
+    }
+
+    fn lose_node(&mut self, node: NodeId) -> bool {
+        // A split does not wait for dead nodes here, and a new shard with two could not start.
+        let most = if self.config.mends && !grows(self.config.seed) {
+            2
+        } else {
+            1
+        };
+        let lost = self.client_env.directory.borrow().lost_nodes.len();
+        if lost >= most || !self.cluster.can_lose(node) {
+            return false;
+        }
+        if let Some(machine) = self.cluster.machines.get_mut(&node) {
+            machine.process = Process::Lost;
+        }
+        self.client_env.directory.borrow_mut().lost_nodes.push(node);
+        true
+    }
+
+    fn begin_absence(&mut self, node: NodeId, running: &[NodeId]) -> bool {
+        if self.now_us < self.faults.absence_end_us {
+            return false;
+        }
+        let duration_us = self.rng.between(2_000_000, 15_000_000);
+        self.faults.absence_end_us = self.now_us + duration_us;
+        if self.rng.chance(50) {
+            self.crash_node(node);
+            self.schedule_in(duration_us, Event::Restart(node));
+        } else {
+            let links = list_links_of(node, running);
+            self.network.block(&links);
+            let number = self.faults.begin(LastingFault::BlockedLinks(links));
+            self.schedule_in(duration_us, Event::EndFault(number));
+        }
+        true
+    }
+
+    /// Restarts some nodes of an older release. If there is none, a new release comes out.
+    fn advance_upgrade(&mut self) {
+        if self.list_outdated_nodes().is_empty() {
+            self.faults.release += 1;
+        }
+        for node in self.list_outdated_nodes() {
+            if self.rng.chance(60) {
+                self.crash_for(node, 2_000_000);
+            }
+        }
+    }
+
+    fn list_outdated_nodes(&self) -> Vec<NodeId> {
+        let nodes = self.cluster.running_nodes();
+        let outdated = nodes.filter(|node| node.release() < self.faults.release);
+        outdated.map(|node| node.id).collect()
     }
 
     fn change_disk(&mut self, node: NodeId, change: impl FnOnce(&mut SimDisk)) {
@@ -133,9 +180,7 @@ impl World {
         let leads = |n: &&Node| n.raft.status(group).is_some_and(|s| s.leads);
         let leader = self.cluster.running_nodes().find(leads);
         let leader = leader.map_or(node, |n| n.id);
-        let others = running.iter().copied().filter(|o| *o != leader);
-        let links = others.flat_map(|o| [(leader, o), (o, leader)]).collect();
-        self.block_links(links);
+        self.block_links(list_links_of(leader, running));
     }
 
     fn slow_disk_down(&mut self, node: NodeId) {
@@ -203,8 +248,11 @@ impl World {
         }
     }
 
-    /// Ends all faults and starts all machines that are not lost.
+    /// Ends all faults and any upgrade, and starts all machines that are not lost.
     pub(super) fn end_all_faults(&mut self) {
+        for node in self.list_outdated_nodes() {
+            self.crash_node(node);
+        }
         for number in self.faults.numbers_in_effect() {
             self.end_fault(number);
         }
@@ -236,4 +284,10 @@ impl World {
             self.change_disk(node, |disk| disk.damage_body(&name));
         }
     }
+}
+
+/// Lists the links between a node and all others, in both directions.
+fn list_links_of(node: NodeId, running: &[NodeId]) -> Vec<Link> {
+    let others = running.iter().copied().filter(|o| *o != node);
+    others.flat_map(|o| [(node, o), (o, node)]).collect()
 }

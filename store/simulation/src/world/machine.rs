@@ -1,6 +1,7 @@
 //! [`Machine`]: a disk, a clock, and the process of a node; its start and its crash.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use tidepool_proto::NodeId;
 use tidepool_store_raft::TICK_MS;
@@ -105,8 +106,14 @@ impl World {
             run,
             clock: machine.clock,
             election_ticks,
+            release: self.faults.release,
             now_us: self.now_us,
         };
+        let (checker, now) = (
+            &self.cluster.node_env.checker,
+            Duration::from_micros(self.now_us),
+        );
+        (checker.borrow_mut().mending).note_start(id, config.release, now);
         let rng = Rng::new(self.rng.word(), id.0);
         match Node::open(config, disk, self.cluster.node_env.clone(), rng) {
             Ok(mut node) => {

@@ -46,6 +46,8 @@ pub struct Config {
     /// The number of events before all faults end and the cluster must converge. A cluster that
     /// grows gets twice as many.
     pub steps: u64,
+    /// The store replaces dead nodes by itself, and its operator only adds new ones.
+    pub mends: bool,
     /// Print messages, faults, and the start and end of nodes.
     pub trace: bool,
 }

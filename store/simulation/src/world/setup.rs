@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use tidepool_proto::cluster::NodeState;
 use tidepool_proto::{GroupId, NodeId};
@@ -72,6 +73,7 @@ impl World {
                 keep: rng.between(2, 40),
                 compact_at: rng.between(30, 160) as usize,
             },
+            replace_after: (config.mends).then(|| Duration::from_millis(rng.between(1000, 5000))),
         };
         let client_env = Rc::new(ClientEnv::new(
             node_env.checker.clone(),
@@ -90,7 +92,7 @@ impl World {
             network: Network::new(Rng::new(seed, NETWORK_STREAM)),
             client_env,
             clients: ClientTasks::default(),
-            faults: FaultPlan::new(&mut Rng::new(seed, FAULT_STREAM)),
+            faults: FaultPlan::new(&mut Rng::new(seed, FAULT_STREAM), config.mends),
             steps: 0,
             trace_hash: TraceHash::new(seed),
             config,
@@ -147,7 +149,10 @@ impl World {
         ]);
         roles.extend((0..self.rng.between(1, 2)).map(|_| client::collector as Role));
         roles.extend((0..3).map(|_| client::fleet_host as Role));
-        let changes_membership = self.faults.changes_membership;
+        let duties = client::Duties {
+            changes_membership: self.faults.changes_membership,
+            removes_lost_nodes: !self.config.mends,
+        };
         let mut ids = 1..;
         let mut new_client = || {
             let id = ids.next().unwrap_or_default();
@@ -163,7 +168,7 @@ impl World {
         let mut tasks: Vec<(u32, Task)> = tasks.collect();
         let admin = new_client();
         let admin_id = admin.id;
-        tasks.push((admin_id, client::admin(admin, changes_membership)));
+        tasks.push((admin_id, client::admin(admin, duties)));
         // Only in some worlds, so that the others keep their long histories.
         if self.config.seed % 4 == 3 {
             for role in [client::retainer, client::retainer, client::labeller] {
@@ -192,7 +197,7 @@ impl World {
     }
 }
 
-fn grows(seed: u64) -> bool {
+pub(super) fn grows(seed: u64) -> bool {
     Rng::new(seed, GROWTH_STREAM).chance(GROWING_PERCENT)
 }
 

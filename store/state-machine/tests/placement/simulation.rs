@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use tidepool_proto::hosts::HostState;
+use tidepool_store_testing::rng::Rng;
 
 use super::MIB;
 use super::fleet::Cluster;
@@ -12,18 +13,6 @@ use super::fleet::Cluster;
 const BYTES_PER_SANDBOX: u64 = 100 * MIB;
 /// No phase may take more ticks.
 const PATIENCE: usize = 100_000;
-
-/// SplitMix64.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, limit: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) as usize % limit
-    }
-}
 
 fn tick(cluster: &mut Cluster) {
     cluster.tick();
@@ -44,12 +33,13 @@ fn count_starts(cluster: &Cluster) -> usize {
 }
 
 /// All creations of a burst ask one host.
-fn create_in_bursts(cluster: &mut Cluster, sandboxes: usize, random: &mut Random) {
+fn create_in_bursts(cluster: &mut Cluster, sandboxes: usize, random: &mut Rng) {
     let hosts = cluster.machines.len();
     while cluster.sandboxes.len() < sandboxes {
-        let (asker, left) = (random.below(hosts), sandboxes - cluster.sandboxes.len());
-        for _ in 0..left.min(1 + random.below(2 * hosts)) {
-            cluster.create(asker, (1 + random.below(20) as u64) * MIB);
+        let asker = random.below(hosts as u64) as usize;
+        let left = sandboxes - cluster.sandboxes.len();
+        for _ in 0..left.min(random.between(1, 2 * hosts as u64) as usize) {
+            cluster.create(asker, random.between(1, 20) * MIB);
         }
         tick(cluster);
     }
@@ -62,17 +52,14 @@ fn create_in_bursts(cluster: &mut Cluster, sandboxes: usize, random: &mut Random
 }
 
 /// Sandboxes that began on each tenth host grow fastest, until the cluster is 55 % full.
-fn grow_memory(cluster: &mut Cluster, random: &mut Random) {
+fn grow_memory(cluster: &mut Cluster, random: &mut Rng) {
     let (count, hosts) = (cluster.sandboxes.len(), cluster.machines.len() as u64);
     let count_used = |c: &Cluster| c.machines.iter().map(|m| m.used_bytes).sum::<u64>();
     while count_used(cluster) < cluster.total_bytes * hosts / 100 * 55 {
         for _ in 0..count / 10 {
-            let number = random.below(count);
+            let number = random.below(count as u64) as usize;
             let is_fast = cluster.sandboxes[number].history[0].is_multiple_of(10);
-            cluster.grow(
-                number,
-                random.below(if is_fast { 50 } else { 8 }) as u64 * MIB,
-            );
+            cluster.grow(number, random.below(if is_fast { 50 } else { 8 }) * MIB);
         }
         tick(cluster);
     }
@@ -99,7 +86,7 @@ fn lose_a_third(cluster: &mut Cluster) {
 /// Returns the most entries that a decision could read in each of the three phases.
 fn simulate(seed: u64, hosts: usize, sandboxes: usize) -> [usize; 3] {
     eprintln!("seed {seed}, {hosts} hosts, {sandboxes} sandboxes");
-    let random = &mut Random(seed);
+    let random = &mut Rng::new(seed, 0);
     let cluster = &mut Cluster::start(hosts, BYTES_PER_SANDBOX * (sandboxes / hosts) as u64);
     create_in_bursts(cluster, sandboxes, random);
     let of_creations = std::mem::take(&mut cluster.most_work);

@@ -6,6 +6,7 @@ use crate::container::call_watch::CallWatch;
 use crate::error::{Context, Result, blocking};
 use crate::files::{read_json, write_unsynced};
 use crate::init_client::setup::pipe_setup;
+use crate::resources::destroy::clean_up_failure;
 use crate::resources::record::Record;
 use crate::root::first_files::FirstFiles;
 use crate::root::user_namespace::run_as_root_inside;
@@ -63,7 +64,7 @@ impl Containers {
             Ok(watch)
         };
         let created = create.await;
-        self.clean_up_failure(name, created).await
+        clean_up_failure(name, created, self.destroy(name)).await
     }
 }
 

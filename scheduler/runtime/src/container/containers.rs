@@ -172,7 +172,7 @@ impl Containers {
             Ok(created)
         };
         let created = create.await;
-        self.clean_up_failure(name, created).await
+        clean_up_failure(name, created, self.destroy(name)).await
     }
 
     /// Starts the init of a created sandbox. When this returns, init accepts connections.
@@ -414,15 +414,6 @@ impl Containers {
         let created = find_created(self.runc.create(record, &bundle, setup).await?);
         let limited = self.resources.limit(record, spec);
         created.and_then(|created| limited.map(|()| created))
-    }
-
-    /// Destroys the sandbox after a failure, unless the failure is that it already existed.
-    pub(super) async fn clean_up_failure<T>(
-        &self,
-        name: &SandboxName,
-        result: Result<T>,
-    ) -> Result<T> {
-        clean_up_failure(name, result, self.destroy(name)).await
     }
 
     /// Freezes or thaws one container, whichever claim it belongs to.

@@ -6,6 +6,7 @@ use crate::checkpoint::{self, DirectRestore, LazyRestore, PageServerState};
 use crate::config::{Layers, SandboxName, SandboxSpec};
 use crate::container::oci_config::UserNamespace;
 use crate::error::{Context, Result, SandboxError, blocking};
+use crate::resources::destroy::clean_up_failure;
 use crate::root::identity;
 use crate::signs_of_life::is_killed;
 use std::path::Path;
@@ -34,8 +35,8 @@ impl Containers {
         let created = self
             .restore_frozen(name, spec, layers, images, None)
             .await?;
-        let resumed = self.resume(name).await;
-        self.clean_up_failure(name, resumed.map(|()| created)).await
+        let resumed = self.resume(name).await.map(|()| created);
+        clean_up_failure(name, resumed, self.destroy(name)).await
     }
 
     /// As [`Self::restore`], but no process runs before [`Self::resume`]. The images may lack the
@@ -92,7 +93,7 @@ impl Containers {
             find_created(init_pid)
         };
         let restored = restore.await;
-        self.clean_up_failure(name, restored).await
+        clean_up_failure(name, restored, self.destroy(name)).await
     }
 
     /// Reads the warnings of the restore that created this sandbox.

@@ -4,6 +4,7 @@ use super::containers::{Containers, Created};
 use crate::config::{Layers, SandboxName, SandboxSpec};
 use crate::error::{Result, SandboxError, blocking};
 use crate::init_client::setup::{open_setup_pipe, write_setup};
+use crate::resources::destroy::clean_up_failure;
 use crate::resources::record::Record;
 use crate::root::first_files::FirstFiles;
 use crate::root::identity;
@@ -59,7 +60,7 @@ impl Containers {
             })
         };
         let created = create.await;
-        self.clean_up_failure(name, created).await
+        clean_up_failure(name, created, self.destroy(name)).await
     }
 
     /// Does the rest. After a failure, the caller destroys the container.

@@ -125,3 +125,33 @@ fn sandboxes_without_a_common_checkpoint_are_not_merged() {
         "{refused:?}"
     );
 }
+
+#[test]
+fn merge_keeps_sockets_and_fifos_and_takes_a_fork_whose_processes_cannot_be_saved() {
+    const SERVE: &str = r#"python3 -c '
+import socket
+server = socket.socket(socket.AF_UNIX); server.bind("sock"); server.listen(); open("up", "w")
+while True: server.accept()[0].close()' >/dev/null 2>&1 &
+until [ -e up ]; do sleep 0.02; done; mkfifo fifo; stat -c %i fifo"#;
+    const TRACE: &str = r#"(python3 -c '
+import ctypes, time
+ctypes.CDLL(None).ptrace(0, 0, 0, 0); open("traced", "w"); time.sleep(1000)'; true) >/dev/null 2>&1 &
+until [ -e traced ]; do sleep 0.02; done; touch -d 2020-01-01 sock fifo"#;
+    const CONNECT: &str = r#"python3 -c '
+import socket; socket.socket(socket.AF_UNIX).connect("sock")'; stat -c %i fifo"#;
+    let host = SharedHost::borrow();
+    host.create("web");
+    let inode = run(&host, "web", SERVE);
+    host.cli(["fork", "web", "fork"]).json();
+    run(&host, "fork", TRACE);
+    let (code, merged) = merge(&host, &[]);
+    assert_eq!(code, 0, "{merged}");
+    let mut paths = paths_of(&merged["paths"]);
+    paths.retain(|path| path.starts_with("srv/"));
+    assert_eq!(paths, ["srv/traced"]);
+    assert_eq!(run(&host, "web", CONNECT), inode);
+
+    run(&host, "fork", "chmod 600 sock");
+    let (code, refused) = merge(&host, &[]);
+    assert_eq!(code, EXIT_CONFLICT, "{refused}");
+}

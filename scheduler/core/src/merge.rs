@@ -16,7 +16,9 @@
 //! The merge compares files as processes see them, whether they lie in the upper or in the image.
 //!
 //! - *Modification times*: a new one alone is an edit only if nothing else happened to the file.
-//!   For directories it means nothing.
+//!   For directories, sockets and FIFOs it means nothing.
+//! - *Sockets*: new permissions or a new owner are a conflict, since the edit would replace the
+//!   socket, and so cut its server off.
 //! - *Hard links*: a new name is linked to the file's other names. Whether two old names are one
 //!   file is not compared.
 
@@ -178,8 +180,13 @@ fn only_theirs_has_new_time(entry: &EntryVersions) -> bool {
     let (Some(base), Some(ours), Some(theirs)) = (&entry.base, &entry.ours, &entry.theirs) else {
         return false;
     };
-    let is_same_file = !theirs.is_dir() && theirs.resembles(base) && ours.resembles(base);
+    let has_time = !theirs.is_dir() && !theirs.is_endpoint();
+    let is_same_file = has_time && theirs.resembles(base) && ours.resembles(base);
     is_same_file && ours.meta == base.meta && theirs.meta != base.meta
+}
+
+fn is_socket(entry: &Option<VisibleEntry>) -> bool {
+    entry.as_ref().is_some_and(|e| e.kind == Kind::Socket)
 }
 
 /// The merge's decision about one entry of `ours`.
@@ -248,7 +255,7 @@ impl<E, L: FnMut(&BlobRef) -> Result<TreeNode, E>> MergeWalk<L> {
             Outcome::BecomesTheirs
         } else if self.are_alike(base, theirs, shallow)? || self.are_alike(ours, theirs, shallow)? {
             Outcome::Stays
-        } else if self.are_alike(base, ours, shallow)? {
+        } else if self.are_alike(base, ours, shallow)? && !(is_socket(ours) && is_socket(theirs)) {
             Outcome::BecomesTheirs
         } else {
             Outcome::Conflict

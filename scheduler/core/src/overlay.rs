@@ -57,6 +57,11 @@ impl VisibleEntry {
         matches!(self.kind, Kind::Dir { .. } | Kind::File { .. })
     }
 
+    /// Tells whether this is a socket or a FIFO, whose users would miss a new inode at its path.
+    pub(crate) fn is_endpoint(&self) -> bool {
+        matches!(self.kind, Kind::Socket | Kind::Fifo)
+    }
+
     /// Tells whether two entries differ at most in modification time, hard links and children.
     pub(crate) fn resembles(&self, other: &Self) -> bool {
         same_content(&self.kind, &other.kind) && self.meta.equals_except_mtime(&other.meta)

@@ -46,6 +46,11 @@ pub(crate) trait Instance: Send + Sync {
     /// Counts the bytes from a listener of the host that a client inside has yet to read.
     async fn count_unread_bytes(&self, listener_port: u16, client_port: u16) -> u64;
 
+    /// Refuses a merge whose edits it cannot take.
+    fn check_merge(&self, _merge: &Merge) -> Result<()> {
+        Ok(())
+    }
+
     /// Writes the edits of a merge while it is frozen, after `Capturer::read_files`.
     async fn apply_merge(&self, merge: Merge, chunks: Box<dyn ChunkSource + Send>)
     -> Result<Merge>;

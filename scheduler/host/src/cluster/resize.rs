@@ -26,10 +26,11 @@ pub(crate) async fn resize_or_move(
     if new.disk_bytes > old.disk_bytes {
         check_no_input(sandbox)?;
     }
-    let memory_bytes = request.memory_bytes.unwrap_or(0);
+    let most = find_most_memory(host, sandbox, &hosts);
+    let memory_bytes = count_needed(sandbox, request.memory_bytes.unwrap_or(0), most);
     let mut new_host = None;
     if new.memory_bytes > old.memory_bytes {
-        check_memory(host, sandbox, &hosts, memory_bytes)?;
+        check_memory(sandbox, memory_bytes, most, request)?;
         new_host = find_new_host(host, sandbox, memory_bytes).await?;
     }
     change_limits(host, sandbox, request).await?;
@@ -75,18 +76,33 @@ async fn list_hosts(host: &Host, sandbox: &Sandbox) -> Result<Vec<HostRecord>> {
     Ok(hosts)
 }
 
-/// Refuses more memory than any host has for all its sandboxes.
-fn check_memory(host: &Host, sandbox: &Sandbox, hosts: &[HostRecord], bytes: u64) -> Result<()> {
+/// Returns the memory of the largest host that may run the sandbox.
+fn find_most_memory(host: &Host, sandbox: &Sandbox, hosts: &[HostRecord]) -> u64 {
     let fitting = hosts.iter().filter(|h| h.meets(&sandbox.record.needs));
     let totals = fitting.filter_map(|other| Some(other.profile.as_ref()?.memory_bytes));
-    let most = totals.fold(host.room.total_bytes, u64::max);
+    totals.fold(host.room.total_bytes, u64::max)
+}
+
+/// Returns the memory that a host needs for a new limit. The default limits of a group's services
+/// may add up to more than the `most` of any host, so then the smallest service counts.
+fn count_needed(sandbox: &Sandbox, limit: u64, most: u64) -> u64 {
+    let plan = sandbox.record.spec.group.as_ref().filter(|_| limit > most);
+    let services = plan.iter().flat_map(|plan| plan.services());
+    let shares = services.filter_map(|service| service.memory_bytes.map(u128::from));
+    let all: u128 = shares.clone().sum();
+    let smallest = shares.min().map(|own| u128::from(limit) * own / all.max(1));
+    smallest.map_or(limit, |bytes| bytes as u64)
+}
+
+/// Refuses more memory than any host has for all its sandboxes.
+fn check_memory(sandbox: &Sandbox, bytes: u64, most: u64, request: ResizeSandbox) -> Result<()> {
     if bytes <= most {
         return Ok(());
     }
     Err(HostError::invalid(format!(
         "cannot set --memory of {} to {} MiB: no host has more than {} MiB for its sandboxes",
         sandbox.record.name,
-        bytes >> 20,
+        request.memory_bytes.unwrap_or(bytes) >> 20,
         most >> 20
     )))
 }

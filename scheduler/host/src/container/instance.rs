@@ -125,6 +125,10 @@ impl Instance for ContainerInstance {
         most.ok().flatten().unwrap_or(0)
     }
 
+    fn check_merge(&self, merge: &Merge) -> Result<()> {
+        self.layout.split_merge(merge).map(drop)
+    }
+
     async fn apply_merge(
         &self,
         merge: Merge,

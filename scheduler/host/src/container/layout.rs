@@ -115,8 +115,8 @@ impl Layout {
             return Ok(());
         };
         let text = format!(
-            "it mounts {}, which the merge would replace; first give that file the same content in \
-             both sandboxes",
+            "it mounts {}, which the merge would replace or remove; first make that path the same \
+             in both sandboxes",
             edit.change.path
         );
         Err(self.label_error(position, HostError::conflict(text)))

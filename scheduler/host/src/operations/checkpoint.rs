@@ -25,11 +25,29 @@ pub(crate) async fn take_checkpoint(
     sandbox: &Sandbox,
     state: &mut TurnState,
 ) -> Result<TurnInfo> {
+    let turn = describe_checkpoint();
+    sandbox.turns(host).end_turn(state, turn, None).await
+}
+
+/// As [`take_checkpoint`], for a caller that needs only the files. If the last checkpoint lacks
+/// the processes, this one may lack them too.
+pub(crate) async fn take_checkpoint_of_files(
+    host: &Host,
+    sandbox: &Sandbox,
+    state: &mut TurnState,
+) -> Result<TurnInfo> {
     let turn = FinishedCommand {
-        is_whole: true,
-        ..FinishedCommand::new(generate_key("checkpoint"), "(checkpoint)".into())
+        must_commit: !state.has_process_image(),
+        ..describe_checkpoint()
     };
     sandbox.turns(host).end_turn(state, turn, None).await
+}
+
+fn describe_checkpoint() -> FinishedCommand {
+    FinishedCommand {
+        is_whole: true,
+        ..FinishedCommand::new(generate_key("checkpoint"), "(checkpoint)".into())
+    }
 }
 
 /// Returns the newest checkpoint of a sandbox, after taking one if it runs here.

@@ -24,7 +24,7 @@ use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::key::checked_key;
 use crate::operations::checkpoint::{
-    find_newest_checkpoint, take_checkpoint, take_newest_checkpoint,
+    find_newest_checkpoint, take_checkpoint_of_files, take_newest_checkpoint,
 };
 use crate::operations::deaths::handle_death;
 use crate::operations::lineage::find_common_checkpoint;
@@ -82,7 +82,7 @@ pub(crate) async fn merge_sandbox(
         base,
         has_newer_changes,
         theirs: if request.apply {
-            take_newest_checkpoint(&host, &other, &report).await?
+            save_source(&host, &other, &report).await?
         } else {
             find_newest_checkpoint(&host, &other).await?
         },
@@ -96,6 +96,24 @@ pub(crate) async fn merge_sandbox(
     } else {
         merge.preview(&report).await
     }
+}
+
+/// Returns the newest checkpoint of the sandbox whose changes are merged, after taking one if that
+/// sandbox runs here.
+async fn save_source(
+    host: &Host,
+    source: &Sandbox,
+    report: &Reporter,
+) -> Result<(CheckpointId, Manifest)> {
+    if !matches!(source.state(), SandboxState::Running | SandboxState::Paused) {
+        return take_newest_checkpoint(host, source, report).await;
+    }
+    report.progress("taking a checkpoint", 0, None);
+    let mut state = source.begin_turn().await;
+    source.running_here(&mut state)?;
+    let saved = take_checkpoint_of_files(host, source, &mut state).await;
+    saved.map_err(|e| e.context(format!("saving {}", source.record.name)))?;
+    find_newest_checkpoint(host, source).await
 }
 
 /// Gives a sandbox the changes from its checkpoint `base` to the tree `upper`, as one turn. They
@@ -136,6 +154,9 @@ impl SandboxMerge {
     async fn preview(&self, report: &Reporter) -> Result<MergeInfo> {
         let (_, ours) = find_newest_checkpoint(&self.host, &self.sandbox).await?;
         let (found, _) = self.compare(ours.upper, report).await?;
+        if let Some(instance) = self.sandbox.instance().filter(|_| self.is_ready(&found)) {
+            instance.check_merge(&found)?;
+        }
         Ok(self.describe(found, None))
     }
 
@@ -150,7 +171,7 @@ impl SandboxMerge {
         sandbox.active_here(&mut state)?;
         let started_ms = now_ms();
         // A rollback to this checkpoint undoes the merge and nothing else.
-        let before = take_checkpoint(host, sandbox, &mut state).await?.turn;
+        let before = take_checkpoint_of_files(host, sandbox, &mut state).await?.turn;
         let ours = find_newest_checkpoint(host, sandbox).await?.1.upper;
         let (found, mut trees) = self.compare(ours, report).await?;
         if !self.is_ready(&found) {
@@ -158,6 +179,7 @@ impl SandboxMerge {
         }
         report.progress("fetching files", 0, None);
         let instance = &sandbox.active_here(&mut state)?.instance;
+        instance.check_merge(&found)?;
         let room = instance.read_free_bytes().await?;
         trees = self.fetch(found, trees, room).await?;
         report.progress("writing files", 0, None);

@@ -24,6 +24,8 @@ use crate::sandbox::record::SandboxRecord;
 use crate::state::lease;
 
 const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
+/// The longest pause in a domain with few sandboxes.
+const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 /// The pause of a host that leaves the watch to another.
 const STANDBY_PAUSE: Duration = Duration::from_secs(5);
 /// A pause is this many times as long as the listings before it.
@@ -50,11 +52,8 @@ pub(super) async fn keep_expiring(host: Arc<Host>) {
                 let is_late = lease::now() - before_pause > pause + STALL + 4 * durations[1];
                 watcher.expire_due(&sightings, (!is_late).then_some(pause));
                 durations = [durations[1], lease::now() - began];
-                // One slow listing must not cause a long pause.
-                pause = (durations[0].min(durations[1]) * PAUSE_FACTOR).max(SHORTEST_PAUSE);
-                if sightings.is_empty() {
-                    pause = pause.max(IDLE_PAUSE_PER_RECORD * watcher.lifetimes.len() as u32);
-                }
+                let records = watcher.lifetimes.len() as u32;
+                pause = choose_pause(durations, records, sightings.is_empty());
             }
             Ok(None) => {
                 watcher.watch = ExpiryWatch::default();
@@ -69,6 +68,15 @@ pub(super) async fn keep_expiring(host: Arc<Host>) {
             }
         }
     }
+}
+
+/// Chooses the pause after two listings of these `durations`.
+fn choose_pause(durations: [Duration; 2], records: u32, is_idle: bool) -> Duration {
+    let by_records = IDLE_PAUSE_PER_RECORD * records;
+    // One slow listing must not cause a long pause, and neither must a slow machine.
+    let by_cost = durations[0].min(durations[1]) * PAUSE_FACTOR;
+    let pause = by_cost.clamp(SHORTEST_PAUSE, LONGEST_PAUSE + by_records);
+    if is_idle { pause.max(by_records) } else { pause }
 }
 
 pub(super) struct Watcher {
@@ -242,5 +250,19 @@ async fn expire_sandbox(host: &Host, expired: &Sighting) -> Result<(), String> {
             }
             Err(e.to_string())
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_listings_lengthen_the_pause_only_as_far_as_the_records_justify() {
+        let pause = |ms, records| choose_pause([Duration::from_millis(ms); 2], records, false);
+        assert_eq!(pause(1, 10), SHORTEST_PAUSE);
+        assert_eq!(pause(100, 10).as_secs(), 5);
+        assert_eq!(pause(2000, 10).as_secs(), 10);
+        assert_eq!(pause(2000, 100_000).as_secs(), 100);
     }
 }

@@ -43,7 +43,7 @@ pub(crate) async fn take_checkpoint_of_files(
     sandbox.turns(host).end_turn(state, turn, None).await
 }
 
-fn describe_checkpoint() -> FinishedCommand {
+pub(super) fn describe_checkpoint() -> FinishedCommand {
     FinishedCommand {
         is_whole: true,
         ..FinishedCommand::new(generate_key("checkpoint"), "(checkpoint)".into())

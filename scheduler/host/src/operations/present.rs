@@ -10,9 +10,8 @@ use tidepool_host_client::calls;
 use crate::error::Result;
 use crate::host::Host;
 use crate::host::locator::Location;
-use crate::key::generate_key;
 use crate::membership::peers::NO_WAKE;
-use crate::operations::checkpoint::find_newest_checkpoint;
+use crate::operations::checkpoint::{describe_checkpoint, find_newest_checkpoint};
 use crate::progress::Reporter;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::turn::command::FinishedCommand;
@@ -110,9 +109,8 @@ async fn save_files(
 ) -> Result<()> {
     sandbox.running_here(state)?;
     let turn = FinishedCommand {
-        is_whole: true,
         must_commit: may_lack_processes,
-        ..FinishedCommand::new(generate_key("checkpoint"), "(checkpoint)".into())
+        ..describe_checkpoint()
     };
     sandbox
         .turns(host)

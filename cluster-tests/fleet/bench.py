@@ -7,6 +7,9 @@ parts:
   failover the same, and then one of the three hosts dies
   storm    a third of many hosts dies; `storm_ratio` needs `failover` too
   memory   a burst of creations asks one host, and the sandboxes grow to 80 % of the memory
+  bursts   such bursts, of which half come while the store changes its leader
+  network  the CPU time that a network adds to a start and a removal, as one host fills
+  cost     the CPU time of a whole episode, against release 0.5.0
   rewards  graded episodes while hosts die and are replaced, beside plain containers
   episodes worker processes run episodes through the Python client, under five kinds of faults
 """
@@ -20,28 +23,33 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import ExitStack
 from http.client import HTTPException
 from pathlib import Path
 
 from machine import BenchError, say
 from options import choose_from, choose_programs, find_directory
 
-from cluster import run_cluster
+from builds import EARLIER_RELEASE, OPS, choose_builds
+from bursts import measure_bursts
+from cluster import Cluster, run_cluster
+from costs import measure_cost, measure_network
+from cpu_time import CountedCluster
 from episodes import find_interpreter, measure_episodes
 from launcher import isolate_network, remove_directory
 from memory import measure_memory
 from rewards import measure_rewards
 from storms import Figures, add_sandboxes, measure_starts, measure_storm, measure_turns
 
-OPS = Path(__file__).resolve().parents[2] / "ops"
-PARTS = ["starts", "failover", "storm", "memory", "rewards", "episodes"]
+PARTS = "starts failover storm memory bursts network cost rewards episodes".split()
 FEW_HOSTS = 3
 # Each option with its default, its least value and its meaning.
 SIZES = {
-    "--sandboxes": (480, 3, "in starts, failover and storm"),
+    "--sandboxes": (480, 3, "in starts, failover, storm and network; cost has a twelfth"),
     "--hosts": (24, 3, "in storm"),
-    "--burst": (24, 9, "the sandboxes in memory"),
-    "--host-mib": (512, 64, "the memory of each host in memory and episodes"),
+    "--burst": (24, 9, "the sandboxes in memory and bursts"),
+    "--rounds": (5, 1, "the pairs of measurements in bursts, network and cost"),
+    "--host-mib": (512, 64, "the memory of each host in memory, bursts and episodes"),
     "--episodes": (300, 1, "in rewards"),
     "--worker-episodes": (1000, 1, "in episodes"),
     "--death-every": (20, 1, "the seconds between two faults in rewards and episodes"),
@@ -57,6 +65,11 @@ def parse_options() -> argparse.Namespace:
     add("--parts", type=choose_from(PARTS), default=PARTS, help="with commas [default: all]")
     text = "has tidepool-host and tidepool-store, of 0.4 or later [default: builds them]"
     add("--binaries", type=find_directory, metavar="DIR", required=True, help=text)
+    text = "has the earlier programs for cost, built with the profile of --binaries\n"
+    text += f"[default: builds {EARLIER_RELEASE} and this checkout with the profile dev]"
+    add("--before", type=find_directory, metavar="DIR", help=text)
+    text = "sandboxes get no network, except in the parts network and cost"
+    add("--no-network", action="store_true", help=text)
     add("--logs", type=find_directory, metavar="DIR", help="gets the logs of the daemons")
     add("--ray", action="store_true", help="the workers of episodes are those of Ray")
     for flag, (default, _, text) in SIZES.items():
@@ -65,18 +78,51 @@ def parse_options() -> argparse.Namespace:
     for flag, (_, least, _) in SIZES.items():
         if getattr(options, flag[2:].replace("-", "_")) < least:
             parser.error(f"{flag} is at least {least}")
+    options.has_all_parts = options.parts is PARTS
     if "failover" in options.parts and "starts" in options.parts:
         options.parts = [part for part in options.parts if part != "starts"]
     return options
 
 
+def prepare_cost(options: argparse.Namespace) -> None:
+    options.builds = choose_builds(options.binaries, options.before)
+    if options.builds:
+        return
+    cause = "cost compares only builds of the same profile: name a matching one with --before"
+    if options.before or not options.has_all_parts:
+        raise BenchError(cause)
+    say(f"left out: {cause}")
+    options.parts = [part for part in options.parts if part != "cost"]
+
+
+def measure_cpu(part: str, options: argparse.Namespace, directory: Path, root: Path) -> Figures:
+    with ExitStack() as stack:
+
+        def start(binaries: Path, name: str, *own: str) -> CountedCluster:
+            (directory / name).mkdir()
+            cluster = CountedCluster(binaries, directory / name, list(own), has_network=True)
+            return stack.enter_context(run_cluster(cluster, root, 1))
+
+        if part == "network":
+            # A spare container would move a part of one start into another measurement.
+            cluster = start(options.binaries, "current", "--without-shortcut=spare-containers")
+            return measure_network(cluster, options.sandboxes, options.rounds)
+        current, earlier = map(start, options.builds, ["current", "earlier"])
+        return measure_cost(current, earlier, options.sandboxes, options.rounds)
+
+
 def measure(part: str, options: argparse.Namespace, directory: Path, root: Path) -> Figures:
+    if part in ("network", "cost"):
+        return measure_cpu(part, options, directory, root)
     hosts = options.hosts if part == "storm" else FEW_HOSTS
-    is_limited = part in ("memory", "episodes")
+    is_limited = part in ("memory", "bursts", "episodes")
     limits = [f"--total-memory={options.host_mib}MiB"] if is_limited else []
-    with run_cluster(options.binaries, directory, root, hosts, *limits) as cluster:
+    cluster = Cluster(options.binaries, directory, limits, has_network=not options.no_network)
+    with run_cluster(cluster, root, hosts):
         if part == "memory":
             figures = measure_memory(cluster, options.burst, options.host_mib)
+        elif part == "bursts":
+            figures = measure_bursts(cluster, options.rounds, options.burst, options.host_mib)
         elif part == "rewards":
             figures = measure_rewards(cluster, root, options.episodes, options.death_every)
         elif part == "episodes":
@@ -94,6 +140,12 @@ def measure(part: str, options: argparse.Namespace, directory: Path, root: Path)
     return figures
 
 
+def copy_logs(directory: Path, target: Path, part: str) -> None:
+    for log in [*directory.glob("*/log"), *directory.glob("*/*-[0-9]/log")]:
+        name = "-".join([part, *log.parent.relative_to(directory).parts])
+        shutil.copy(log, target / f"{name}.log")
+
+
 def run_parts(options: argparse.Namespace, root: Path) -> tuple[Figures, dict[str, str]]:
     """Returns the figures of the parts that succeeded, and the errors of the others."""
     figures: Figures = {}
@@ -108,8 +160,8 @@ def run_parts(options: argparse.Namespace, root: Path) -> tuple[Figures, dict[st
             errors[part] = str(error)
             say(f"{part}: failed: {error}")
         finally:
-            for log in directory.glob("*/log") if options.logs else []:
-                shutil.copy(log, options.logs / f"{part}-{log.parent.name}.log")
+            if options.logs:
+                copy_logs(directory, options.logs, part)
             remove_directory(directory)
     if {"last_response_ms", "one_host_last_response_ms"} <= figures.keys():
         figures["storm_ratio"] = figures["last_response_ms"] / figures["one_host_last_response_ms"]
@@ -124,6 +176,8 @@ def main() -> int:
     root = Path(subprocess.check_output([OPS / "rootfs", "lean"], text=True).strip())
     if "episodes" in options.parts:
         options.interpreter = find_interpreter(options.ray)
+    if "cost" in options.parts:
+        prepare_cost(options)
     choose_programs()
     isolate_network()
     figures, errors = run_parts(options, root)
@@ -131,6 +185,7 @@ def main() -> int:
         print(f"{name:32}{value}")
     if options.json:
         sizes = {"sandboxes": options.sandboxes, "hosts": options.hosts}
+        sizes["network"] = not options.no_network
         print(json.dumps({**figures, **sizes, "errors": errors}))
     return 1 if errors else 0
 
@@ -138,7 +193,7 @@ def main() -> int:
 if __name__ == "__main__":
     try:
         sys.exit(main())
-    except (BenchError, OSError) as failure:
+    except (BenchError, OSError, subprocess.CalledProcessError) as failure:
         sys.exit(f"error: {failure}")
     except KeyboardInterrupt:
         sys.exit(130)

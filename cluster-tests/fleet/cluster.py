@@ -21,6 +21,7 @@ from launcher import wait_until
 
 T = TypeVar("T")
 R = TypeVar("R")
+C = TypeVar("C", bound="Cluster")
 
 IMAGE = "base"
 # The requests that are under way at a time.
@@ -39,8 +40,12 @@ def run_all(work: Callable[[T], R], items: Iterable[T], at_once: int = CLIENTS) 
 
 
 class Cluster:
-    def __init__(self, binaries: Path, directory: Path, options: list[str]) -> None:
+    def __init__(
+        self, binaries: Path, directory: Path, options: list[str], has_network: bool
+    ) -> None:
         self.binaries, self.directory = binaries, directory
+        self.has_network = has_network
+        """Whether a sandbox gets a network, unless its creation says otherwise."""
         self.living: dict[str, Api] = {}
         self.store_pids: list[int] = []
         self._options = options
@@ -101,6 +106,7 @@ class Cluster:
             time.sleep(RETRY_PAUSE_S)
 
     def create(self, name: str, first: str = "", **options: object) -> None:
+        options.setdefault("network", self.has_network)
         self.ask(lambda api: api.create(name, IMAGE, key=name, **options), first)
 
     def exec(self, sandbox: str, script: str, first: str = "") -> str:
@@ -131,11 +137,8 @@ class Cluster:
 
 
 @contextmanager
-def run_cluster(
-    binaries: Path, directory: Path, root: Path, hosts: int, *options: str
-) -> Iterator[Cluster]:
+def run_cluster(cluster: C, root: Path, hosts: int) -> Iterator[C]:
     """Runs a cluster in which each host has used the image once."""
-    cluster = Cluster(binaries, directory, list(options))
     try:
         cluster.start_store()
         for _ in range(hosts):
@@ -144,7 +147,7 @@ def run_cluster(
         run_all(lambda name: cluster.create(f"first-on-{name}", name, host=name), cluster.living, 4)
         run_all(lambda name: cluster.remove(f"first-on-{name}"), cluster.living)
         # Otherwise the fetch of the image would count as the cost of the first starts.
-        images = [file.parent for file in directory.glob("*/state/images/*/image.erofs")]
+        images = [file.parent for file in cluster.directory.glob("*/state/images/*/image.erofs")]
         wait_until("the image is fetched", lambda: all((at / "complete").exists() for at in images))
         say(f"{hosts} hosts are ready")
         yield cluster

@@ -23,7 +23,14 @@ def run_episode(client: tidepool.Client, task: dict[str, Any], number: int) -> d
     name = f"episode-{number}"
     outcome: dict[str, Any] = {"name": name, "began": time.time(), "masked": False}
     try:
-        created = client.create(task["image"], name=name, ttl=TTL_S, on_expiry="remove", wait=600)
+        created = client.create(
+            task["image"],
+            name=name,
+            network=task["network"],
+            ttl=TTL_S,
+            on_expiry="remove",
+            wait=600,
+        )
         with created as sandbox:
             outcome["host"] = sandbox.describe().host
             for index, step in enumerate(task["steps"]):

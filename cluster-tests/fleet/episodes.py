@@ -64,6 +64,7 @@ def run_workers(cluster: Cluster, options: argparse.Namespace) -> list[dict[str,
     task = {"hosts": [str(api.socket_path) for api in cluster.living.values()], "image": IMAGE}
     task |= {"steps": STEPS}
     sizes = {"episodes": options.worker_episodes, "uses_ray": options.ray}
+    sizes["network"] = cluster.has_network
     env = os.environ | {"PYTHONPATH": str(OPS / "python"), "RAY_USAGE_STATS_ENABLED": "0"}
     env["RAY_TMPDIR"] = str(cluster.directory)
     argv = [options.interpreter, "-BP", HERE / "episode_workers.py", json.dumps(task | sizes)]

@@ -4,8 +4,8 @@ import os
 import shlex
 import signal
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 
 from machine import BenchError, run
 
@@ -24,12 +24,18 @@ def kill_host(cluster: Cluster, host: str) -> None:
     cluster.start_host(host)
 
 
-def stop_process(pid: int, seconds: float) -> None:
+@contextmanager
+def keep_stopped(pid: int) -> Iterator[None]:
     os.kill(pid, signal.SIGSTOP)
     try:
-        time.sleep(seconds)
+        yield
     finally:
         os.kill(pid, signal.SIGCONT)
+
+
+def stop_process(pid: int, seconds: float) -> None:
+    with keep_stopped(pid):
+        time.sleep(seconds)
 
 
 def hang_host(cluster: Cluster, host: str) -> None:

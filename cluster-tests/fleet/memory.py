@@ -49,10 +49,18 @@ def measure_spread(cluster: Cluster) -> float:
     return max(used.values()) * len(cluster.living) / used.total()
 
 
+def create_burst(cluster: Cluster, names: list[str], asked: str, host_mib: int) -> None:
+    run_all(lambda name: cluster.create(name, asked, memory_bytes=host_mib * MIB // 2), names)
+
+
+def start_workers(cluster: Cluster, names: list[str]) -> None:
+    run_all(lambda name: cluster.exec(name, f"{START} {AWAIT}"), names, 4)
+
+
 def measure_memory(cluster: Cluster, sandboxes: int, host_mib: int) -> dict[str, float]:
     names, asked = [f"box-{number}" for number in range(sandboxes)], next(iter(cluster.living))
-    run_all(lambda name: cluster.create(name, asked, memory_bytes=host_mib * MIB // 2), names)
-    run_all(lambda name: cluster.exec(name, f"{START} {AWAIT}"), names, 4)
+    create_burst(cluster, names, asked, host_mib)
+    start_workers(cluster, names)
     spread = measure_spread(cluster)
     # Growth is uneven, so that a good first placement is not enough.
     hosts = {info["name"]: info["host"] for info in cluster.list_sandboxes()}

@@ -27,30 +27,43 @@ def read_cpu_ms(cluster: Cluster) -> tuple[float, float]:
     return own * tick_ms, children * tick_ms
 
 
-def add_sandboxes(cluster: Cluster, first: int, end: int) -> tuple[float, float]:
+def divide_population(sandboxes: int) -> tuple[int, int]:
+    """Returns the size of the window, and that of the smaller population."""
+    window = max(round(sandboxes * WINDOW), 1)
+    return window, max(round(sandboxes * FEW), window)
+
+
+def add_sandboxes(cluster: Cluster, first: int, end: int, **options: object) -> tuple[float, float]:
     """Returns the CPU time for each start, as `read_cpu_ms` divides it."""
     before = read_cpu_ms(cluster)
-    run_all(lambda number: cluster.create(f"box-{number}"), range(first, end))
+    run_all(lambda number: cluster.create(f"box-{number}", "", **options), range(first, end))
     own, children = read_cpu_ms(cluster)
     count = max(end - first, 1)
     return (own - before[0]) / count, (children - before[1]) / count
 
 
+def measure_runc(cluster: Cluster, first: int, count: int) -> float:
+    """Starts and removes sandboxes without a network, for which runc is the only program."""
+    _, children_ms = add_sandboxes(cluster, first, first + count, network=False)
+    run_all(lambda number: cluster.remove(f"box-{number}"), range(first, first + count))
+    return children_ms
+
+
 def measure_starts(cluster: Cluster, sandboxes: int) -> Figures:
-    window = max(round(sandboxes * WINDOW), 1)
-    few = max(round(sandboxes * FEW), window)
-    began = time.monotonic()
-    add_sandboxes(cluster, 0, few - window)
-    among_few = add_sandboxes(cluster, few - window, few)
-    add_sandboxes(cluster, few, sandboxes - window)
-    among_many = add_sandboxes(cluster, sandboxes - window, sandboxes)
-    return {
-        "starts_per_s": sandboxes / (time.monotonic() - began),
-        "start_cpu_few_ms": among_few[0],
-        "start_cpu_many_ms": among_many[0],
-        "start_cpu_ratio": among_many[0] / among_few[0],
-        "start_runc_cpu_few_ms": among_few[1],
-        "start_runc_cpu_many_ms": among_many[1],
+    window, few = divide_population(sandboxes)
+    figures: Figures = {}
+    filling_s = 0.0
+    for label, first, end in [("few", 0, few), ("many", few, sandboxes)]:
+        began = time.monotonic()
+        add_sandboxes(cluster, first, end - window)
+        own_ms, runc_ms = add_sandboxes(cluster, end - window, end)
+        filling_s += time.monotonic() - began
+        if cluster.has_network:
+            runc_ms = measure_runc(cluster, sandboxes + end, window)
+        figures |= {f"start_cpu_{label}_ms": own_ms, f"start_runc_cpu_{label}_ms": runc_ms}
+    return figures | {
+        "starts_per_s": sandboxes / filling_s,
+        "start_cpu_ratio": figures["start_cpu_many_ms"] / figures["start_cpu_few_ms"],
     }
 
 

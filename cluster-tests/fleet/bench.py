@@ -12,6 +12,8 @@ parts:
   cost     the CPU time of a whole episode, against release 0.5.0
   rewards  graded episodes while hosts die and are replaced, beside plain containers
   episodes worker processes run episodes through the Python client, under five kinds of faults
+  notice   a spot host gets a notice of 30 s while commands run in its sandboxes
+  churn    every host and every store node is replaced while episodes run
 """
 
 import argparse
@@ -39,13 +41,14 @@ from episodes import find_interpreter, measure_episodes
 from launcher import isolate_network, remove_directory
 from memory import measure_memory
 from rewards import measure_rewards
+from spot import SpotFleet, measure_churn, measure_notice
 from storms import Figures, add_sandboxes, measure_starts, measure_storm, measure_turns
 
-PARTS = "starts failover storm memory bursts network cost rewards episodes".split()
+PARTS = "starts failover storm memory bursts network cost rewards episodes notice churn".split()
 FEW_HOSTS = 3
 # Each option with its default, its least value and its meaning.
 SIZES = {
-    "--sandboxes": (480, 3, "in starts, failover, storm and network; cost has a twelfth"),
+    "--sandboxes": (480, 3, "in starts, failover, storm, network; cost and notice have a twelfth"),
     "--hosts": (24, 3, "in storm"),
     "--burst": (24, 9, "the sandboxes in memory and bursts"),
     "--rounds": (5, 1, "the pairs of measurements in bursts, network and cost"),
@@ -114,6 +117,12 @@ def measure_cpu(part: str, options: argparse.Namespace, directory: Path, root: P
 def measure(part: str, options: argparse.Namespace, directory: Path, root: Path) -> Figures:
     if part in ("network", "cost"):
         return measure_cpu(part, options, directory, root)
+    if part in ("notice", "churn"):
+        fleet = SpotFleet(options.binaries, directory, has_network=not options.no_network)
+        with run_cluster(fleet, root, FEW_HOSTS):
+            if part == "churn":
+                return measure_churn(fleet)
+            return measure_notice(fleet, max(options.sandboxes // 12, 1))
     hosts = options.hosts if part == "storm" else FEW_HOSTS
     is_limited = part in ("memory", "bursts", "episodes")
     limits = [f"--total-memory={options.host_mib}MiB"] if is_limited else []

@@ -48,6 +48,8 @@ class Cluster:
         """Whether a sandbox gets a network, unless its creation says otherwise."""
         self.living: dict[str, Api] = {}
         self.store_pids: list[int] = []
+        self.store_addresses = [choose_address() for _ in range(3)]
+        self.store_options: list[str] = []
         self._options = options
         self._addresses: dict[str, str] = {}
         self._turns = itertools.count()
@@ -58,27 +60,33 @@ class Cluster:
         for file in (secret, key):
             file.touch(0o600)
             file.write_text(os.urandom(32).hex())
-        addresses = [choose_address() for _ in range(3)]
-        for number, address in enumerate(addresses):
-            place = self.directory / f"store-{number}"
-            place.mkdir()
-            argv = [f"{self.binaries}/tidepool-store", "run", f"--data={place}/data"]
-            argv += [f"--listen={address}", f"--secret={secret}"]
-            argv += [f"--peers={peer}" for peer in addresses]
-            # The hosts wait for their store.
-            node = run_daemon(place / "log", lambda: True, *argv)
-            self.store_pids.append(self._daemons.enter_context(node))
+        self.store_pids = [self.start_node(number) for number in range(3)]
         self._options = [*self._options, f"--store-secret={secret}", f"--domain-key={key}"]
-        self._options += ["--registries=none", *(f"--store={node}" for node in addresses)]
+        self._options += ["--registries=none", *(f"--store={at}" for at in self.store_addresses)]
+
+    def start_node(self, number: int) -> int:
+        """Returns the pid of a store node. The hosts wait for their store."""
+        place = self.directory / f"store-{number}"
+        place.mkdir(exist_ok=True)
+        argv = [f"{self.binaries}/tidepool-store", "run", f"--data={place}/data"]
+        argv += [f"--listen={self.store_addresses[number]}", f"--secret={self.directory}/secret"]
+        argv += [*(f"--peers={peer}" for peer in self.store_addresses), *self.store_options]
+        return self._daemons.enter_context(run_daemon(place / "log", lambda: True, *argv))
+
+    def name_next_host(self) -> str:
+        return f"host-{len(self._addresses)}"
 
     def add_host(self) -> None:
-        name = f"host-{len(self._addresses)}"
+        name = self.name_next_host()
         self._addresses[name] = choose_address()
         self.start_host(name)
 
+    def list_options(self, name: str) -> list[str]:
+        return self._options
+
     def start_host(self, name: str) -> None:
         own = [f"--host-name={name}", f"--listen={self._addresses[name]}"]
-        host = start_host(self.binaries, self.directory / name, *own, *self._options)
+        host = start_host(self.binaries, self.directory / name, *own, *self.list_options(name))
         self.living = self.living | {name: self._daemons.enter_context(host)}
 
     def kill_hosts(self, names: list[str]) -> None:

@@ -121,15 +121,18 @@ fn fleet_bench_starts_sandboxes_and_loses_a_host() {
     let mut figures = "start_cpu_ratio starts_per_s turns_per_s one_host_orphans".to_owned();
     figures += " worker_episodes";
     if is_long_run() {
-        options += " --death-every=2";
-        figures += " storm_ratio restores_per_orphan spread_ratio episodes";
+        options += " --death-every=2 --rounds=1";
+        figures += " storm_ratio restores_per_orphan spread_ratio episodes worst_spread_ratio";
+        figures += " episode_cpu_ratio network_start_cpu_many_ms churn_episodes";
     } else {
         options += " --parts=failover,episodes";
     }
     let report = run_command(bench, &options, &figures);
     assert_eq!(report["unmasked_wrong_rewards"], 0);
     if is_long_run() {
-        assert_eq!(report["wrong_rewards"], 0);
+        for field in ["wrong_rewards", "noticed_reruns", "churn_wrong_rewards"] {
+            assert_eq!(report[field], 0, "{field}");
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! The first step of init in a container whose OCI runtime has loaded no filter of system calls.
 //!
 //! Init loads the filter that the host names, gives up the capability that this takes, and starts
-//! again. See `docs/design/106-one-compiled-filter.md`.
+//! again. See `docs/design/108-one-compiled-filter.md`.
 
 use crate::sys::check;
 use std::convert::Infallible;

@@ -1,5 +1,5 @@
 //! Keeps the filters of system calls that the OCI runtime has compiled from the `seccomp` profiles.
-//! In later containers, init loads such a filter: see `docs/design/106-one-compiled-filter.md`.
+//! In later containers, init loads such a filter: see `docs/design/108-one-compiled-filter.md`.
 //!
 //! `Containers` uses it for new containers and for spares.
 

@@ -76,7 +76,11 @@ fn choose_pause(durations: [Duration; 2], records: u32, is_idle: bool) -> Durati
     // One slow listing must not cause a long pause, and neither must a slow machine.
     let by_cost = durations[0].min(durations[1]) * PAUSE_FACTOR;
     let pause = by_cost.clamp(SHORTEST_PAUSE, LONGEST_PAUSE + by_records);
-    if is_idle { pause.max(by_records) } else { pause }
+    if is_idle {
+        pause.max(by_records)
+    } else {
+        pause
+    }
 }
 
 pub(super) struct Watcher {

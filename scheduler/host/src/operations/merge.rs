@@ -171,7 +171,9 @@ impl SandboxMerge {
         sandbox.active_here(&mut state)?;
         let started_ms = now_ms();
         // A rollback to this checkpoint undoes the merge and nothing else.
-        let before = take_checkpoint_of_files(host, sandbox, &mut state).await?.turn;
+        let before = take_checkpoint_of_files(host, sandbox, &mut state)
+            .await?
+            .turn;
         let ours = find_newest_checkpoint(host, sandbox).await?.1.upper;
         let (found, mut trees) = self.compare(ours, report).await?;
         if !self.is_ready(&found) {

@@ -263,7 +263,7 @@ fn ask_worker(
     let watch = Watch {
         time_limit: record.criu_timeout,
         // If processes are killed during a dump, they and CRIU would wait for each other for ever.
-        is_hopeless: &|| target.cgroups.is_empty(&record.cgroup),
+        is_hopeless: &|| target.cgroups.has_ended(&record.cgroup),
     };
     worker.run(Operation::Dump, options, watch, notify)?;
     // The sandbox need not wait for the worker's end.

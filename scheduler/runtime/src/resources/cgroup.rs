@@ -384,6 +384,11 @@ impl Cgroups {
             .is_ok_and(|pids| pids.is_empty())
     }
 
+    /// Returns whether a cgroup that has had processes is empty by now, or removed.
+    pub(crate) fn has_ended(&self, cgroup: &str) -> bool {
+        self.is_empty(cgroup) || self.freezer_dir(cgroup).is_ok_and(|dir| !dir.exists())
+    }
+
     /// Kills all processes of a cgroup and removes it from every hierarchy.
     pub(crate) fn kill_and_remove(&self, cgroup: &str) -> Result<()> {
         let until = Instant::now() + CHANGE_TIME;
@@ -570,6 +575,22 @@ mod tests {
             matches!(pure.freezer("t/x"), Ok(Freezer::V2(d)) if d == Path::new("/sys/fs/cgroup/t/x"))
         );
         assert!(Cgroups::parse(b"").freezer("t/x").is_err());
+    }
+
+    #[test]
+    fn cgroup_has_ended_also_after_a_kill_has_removed_it() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let table = format!(
+            "30 23 0:26 / {} rw - cgroup2 cgroup2 rw\n",
+            dir.path().display()
+        );
+        let cgroups = Cgroups::parse(table.as_bytes());
+        assert!(cgroups.has_ended("x"));
+        fs::create_dir(dir.path().join("x")).expect("made");
+        for (pids, has_ended) in [("7\n", false), ("", true)] {
+            fs::write(dir.path().join("x/cgroup.procs"), pids).expect("written");
+            assert_eq!(cgroups.has_ended("x"), has_ended);
+        }
     }
 
     #[test]

@@ -8,7 +8,7 @@ use prost::Message;
 use prost::encoding::{WireType, decode_key, encode_key};
 
 /// Fields that are newer than some examples. Those must read them as unset.
-const UNSET_FIELDS: [&str; 12] = [
+const UNSET_FIELDS: [&str; 14] = [
     ", restart_s: 0, forget_after_s: 0",
     ", connected: []",
     ", features: []",
@@ -21,6 +21,8 @@ const UNSET_FIELDS: [&str; 12] = [
     ", image: 0",
     ", images: None",
     ", reason: 0",
+    ", host_domain: \"\"",
+    ", foreign_bytes: 0",
 ];
 
 /// Checks that each example's bytes decode to its message and back, and that every operation of

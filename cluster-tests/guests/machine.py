@@ -78,6 +78,7 @@ def build_kernel_arguments(steps: list[str]) -> list[str]:
         *(f"tsc_early_khz={khz}", "tsc=reliable", "no_timer_check"),
         # These only save time. Tidepool cannot tell the difference.
         *("mitigations=off", "init_on_alloc=0", "cryptomgr.notests", "nowatchdog"),
+        *["apparmor=0"] * ("without_apparmor" in steps),
         # The kernel passes the two variables on to systemd.
         *("SYSTEMD_UNIT_PATH=/input/inside:", f"STEPS={','.join(steps)}"),
         "systemd.unit=steps.service",

@@ -6,7 +6,7 @@ from __future__ import annotations
 PROBE_SETS = {"bookworm": "trampoline", "trixie": "ext4", "forky": "ctime"}
 OLDEST = next(iter(PROBE_SETS))
 DEFAULT_STEPS = ["check", "session", "restart", "reboot", "upgrade", "calls", "disks", "fuzz"]
-STEPS = [*DEFAULT_STEPS, "effects", "firewalls", "pod", "shell"]
+STEPS = [*DEFAULT_STEPS, "apparmor", "effects", "firewalls", "pod", "shell"]
 # The guest with KVM boots once. Write tracking needs Linux 6.7.
 KVM_SUITE = "trixie"
 KVM_STEPS = [
@@ -21,8 +21,8 @@ def continues_oldest(suite: str, chosen: list[str]) -> bool:
 
 
 def plan_boots(suite: str, chosen: list[str]) -> list[list[str]]:
-    """Returns the steps of each boot: one boot, and a second one for `reboot`."""
-    early = ("check", "session", "calls", "disks", "restart")
+    """Returns the steps of each boot: one boot, and a second one for `reboot` or `apparmor`."""
+    early = ("check", "session", "calls", "disks", "apparmor", "restart")
     first: list[str] = [step for step in early if step in chosen]
     if "reboot" in chosen or ("upgrade" in chosen and suite == OLDEST):
         first.append("remember")
@@ -33,4 +33,5 @@ def plan_boots(suite: str, chosen: list[str]) -> list[list[str]]:
     # The newer kernels wait for the first boot of the oldest, so the long steps come last.
     late = ("fuzz", "effects", "firewalls", "pod", "shell")
     last: list[str] = [step for step in late if step in chosen]
-    return [first, ["reboot", *last]] if "reboot" in chosen else [first + last]
+    second = ["without_apparmor"] * ("apparmor" in chosen) + ["reboot"] * ("reboot" in chosen)
+    return [first, second + last] if second else [first + last]

@@ -5,6 +5,8 @@
 . /input/inside/keeper.sh
 # shellcheck source=cluster-tests/guests/inside/firewalls.sh
 . /input/inside/firewalls.sh
+# shellcheck source=cluster-tests/guests/inside/apparmor.sh
+. /input/inside/apparmor.sh
 # shellcheck source=cluster-tests/guests/inside/pod.sh
 . /input/inside/pod.sh
 # shellcheck source=cluster-tests/guests/inside/kvm.sh

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tidepool_host::api;
 use tidepool_host::config::Config;
+use tidepool_host::container::apparmor;
 use tidepool_host::disks::server as disk_server;
 use tidepool_host::images::hook as image_hook;
 use tidepool_host::membership::lease_guard;
@@ -70,6 +71,7 @@ fn main() -> ExitCode {
         .with_writer(std::io::stderr)
         .init();
     raise_open_file_limit();
+    apparmor::leave_profiles();
     match run_daemon(config) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {

@@ -14,8 +14,10 @@
 //! | [`builds`] | the short-lived containers of builds |
 //! | [`memory`] | process images and their pages |
 //! | [`host`], [`setup`], [`compat`], [`maintenance`], [`check`] | the parts that all share |
+//! | [`apparmor`] | keeps the machine's profiles out of containers |
 
 mod ahead;
+pub mod apparmor;
 mod builds;
 mod capture;
 mod capturer;

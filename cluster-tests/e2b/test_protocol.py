@@ -89,7 +89,9 @@ def test_refusals_name_their_reason(sandbox):
         "tidepool.durable_ports": lambda: Sandbox.create(
             "small", metadata={"tidepool.durable_ports": "http"}
         ),
-        "not offer updates of the network": lambda: sandbox.update_network({}),
+        "cannot name a model server": lambda: Sandbox.create(
+            "small", metadata={"tidepool.model_at": "http://trainer"}
+        ),
         "No such file": lambda: sandbox.files.read("absent"),
         "'/etc' is a directory.*Is a directory": lambda: sandbox.files.read("/etc"),
         "not a directory": lambda: sandbox.files.make_dir("/etc/passwd"),

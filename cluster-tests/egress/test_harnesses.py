@@ -61,6 +61,21 @@ def test_e2b_network_with_secrets_updates_and_private_ports(url, client, outside
         assert "localhost:8000" in web.get(url).text
 
 
+def test_e2b_sandbox_gets_rules_later_and_an_agent_from_its_metadata(url, client):
+    sandbox = Sandbox.create("root", 3600)
+    box, forbidden = client.get(sandbox.sandbox_id), f"ask('http://{FORBIDDEN}/echo')"
+    sandbox.update_network({})
+    assert box.describe().needs == ()
+    sandbox.update_network({"allow_out": ["api.good.test"], "deny_out": ["0.0.0.0/0"]})
+    expect(box, ("ask('/echo')", "200"), (forbidden, "403"))
+
+    metadata = {"tidepool.agent": "other", "tidepool.model_at": "inner.good.test, @models"}
+    sandbox = Sandbox.create("root", 3600, metadata=metadata, allow_internet_access=False)
+    box = client.get(sandbox.sandbox_id)
+    assert (box.describe().agent, box.describe().model_at[1]) == ("other", "@models")
+    expect(box, ("ask('https://inner.good.test/echo')", "200"), (forbidden, "403"))
+
+
 @long
 def test_e2b_template_starts_under_rules(url, client):
     template = Template().from_template("root").set_start_cmd("touch /tmp/up", "test -e /tmp/up")

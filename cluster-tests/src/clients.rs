@@ -9,8 +9,9 @@
 //! | `E2B_VOLUME_API_URL` | the same load balancer |
 //! | `TIDEPOOL_TEST_FAULTS` | a socket that takes a line and answers `ok` |
 //!
-//! The line is `kill-sandbox NAME` for the processes of a sandbox, or `kill-host NAME` for its
-//! machine. A killed machine starts again at `revive-host NAME`, or before the next one is killed.
+//! The line is `kill-sandbox NAME` for the processes of a sandbox, `kill-host NAME` for its
+//! machine, or `kill-machine NUMBER`. A killed machine starts again at `revive-host NAME`, or
+//! before the next one is killed.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
@@ -201,6 +202,12 @@ impl FaultyCluster {
                 let holder = self.find_holder(name).map_or(0, |(holder, _)| holder);
                 self.fleet.kill_machine(holder);
                 self.dead = Some(holder);
+            }
+            Some(("kill-machine", number)) => {
+                self.revive_host();
+                let number = number.parse().expect("the number of a host");
+                self.fleet.kill_machine(number);
+                self.dead = Some(number);
             }
             Some(("revive-host", _)) => self.revive_host(),
             _ => panic!("there is no fault {request:?}"),

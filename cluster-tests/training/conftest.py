@@ -17,6 +17,23 @@ RUN python3 -m zipfile -e /wheels/uv-*.whl /uv && install /uv/*.data/scripts/uv 
     && uv pip install --system --break-system-packages --no-index -f /wheels asciinema \\
     && rm -r /uv /wheels/uv-* && mkdir /empty \\
     && echo 'export UV_FIND_LINKS=/wheels UV_DEFAULT_INDEX=file:///empty' >/etc/profile.d/uv.sh
+COPY scripts /tmp/vf-scripts
+RUN . /etc/profile.d/uv.sh && for script in /tmp/vf-scripts/*; do \\
+    uv sync --script $script -q --no-config --compile-bytecode || exit; done
+"""
+WITH_CLAUDE = """\
+FROM tools
+COPY . /var/tmp
+RUN ln -s /var/tmp/vf-node/bin/curl /var/tmp/vf-claude-*/packages/node_modules/.bin/claude \\
+    /usr/local/bin
+"""
+# Writes the programs of verifiers' harnesses under the names that they get in a sandbox.
+WRITE_SCRIPTS = """
+import hashlib, pathlib
+from verifiers.v1.acp import ACP_SOURCE
+from verifiers.v1.harnesses.utils.launch import CHAT_PROGRAM_SOURCE
+for source in (ACP_SOURCE.encode(), CHAT_PROGRAM_SOURCE.encode()):
+    pathlib.Path(f"{hashlib.sha256(source).hexdigest()}.py").write_bytes(source)
 """
 
 
@@ -25,8 +42,20 @@ def image(tmp_path_factory):
     context = tmp_path_factory.mktemp("image")
     shutil.copytree(os.environ["TIDEPOOL_TEST_WHEELS"], context / "wheels")
     (context / "Dockerfile").write_text(DOCKERFILE)
+    (context / "scripts").mkdir()
+    python = f"{os.environ['TIDEPOOL_TEST_VERIFIERS']}/bin/python"
+    subprocess.run([python, "-c", WRITE_SCRIPTS], cwd=context / "scripts", check=True)
     subprocess.run(["tidepool", "image", "build", "tools", context], check=True)
     return "tools"
+
+
+@pytest.fixture(scope="session")
+def claude_image(image, tmp_path_factory):
+    dockerfile = tmp_path_factory.mktemp("claude") / "Dockerfile"
+    dockerfile.write_text(WITH_CLAUDE)
+    build = ["tidepool", "image", "build", "claude", os.environ["TIDEPOOL_TEST_CLAUDE"]]
+    subprocess.run([*build, "--file", dockerfile], check=True)
+    return "claude"
 
 
 @pytest.fixture(autouse=True)

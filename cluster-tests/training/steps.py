@@ -14,6 +14,10 @@ class StepsTask(vf.Task[vf.TaskData]):
     async def branches(self, trace: vf.Trace) -> float:
         return trace.num_branches
 
+    @vf.metric
+    async def calls(self, trace: vf.Trace) -> float:
+        return trace.num_turns
+
 
 class StepsTaskset(vf.Taskset[StepsTask, vf.TasksetConfig]):
     def load(self) -> list[StepsTask]:

@@ -19,11 +19,17 @@ pub const BUILT_IN: &[&str] = &[
     GROUPS,
     GROUP_VOLUMES,
     GROUP_RESIZE,
+    MODEL_SERVERS,
+    LATE_RULES,
 ];
 /// The host filters a sandbox's traffic, and keeps its ledger of writes.
 pub const EGRESS: &str = "tidepool.egress";
 /// The host lets the writes pass that a policy calls `repeatable`.
 pub const REPEATABLE_WRITES: &str = "tidepool.repeatable-writes";
+/// The host ends a turn at each step that a sandbox sends to one of its model servers.
+pub const MODEL_SERVERS: &str = "tidepool.model-servers";
+/// The host filters a sandbox that has got its first rules after its creation.
+pub const LATE_RULES: &str = "tidepool.late-rules";
 /// The host applies the quotas and grants of a sandbox's team.
 pub const TEAMS: &str = "tidepool.teams";
 /// The host reports its load, and moves its sandboxes by itself while it is draining.

@@ -43,7 +43,7 @@ impl TurnKeeper for ManualKeeper {
     async fn begin_boundary(
         &self,
         request: &TurnRequest,
-        _: Option<SocketAddr>,
+        _: Option<tidepool_model_proxy::Peer>,
     ) -> Result<EndOfTurn<ManualGate>, ProxyError> {
         let journaled = self.journal.lock().get(&request.meaning).cloned();
         let (captured, committed) = (oneshot::channel(), oneshot::channel());
@@ -114,6 +114,7 @@ impl Rig {
             services,
             check_use: None,
             side_tasks: &[],
+            holds_answers_whole: false,
             limits,
         };
         let proxy = ModelProxy::new(settings, keeper.clone());

@@ -1,7 +1,7 @@
 //! The scripted model, served from the process of `tests/agents.rs` or `turns-bench`.
 
 use std::fs::File;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use tidepool_model_server::server::{Behavior, ModelServer};
@@ -40,7 +40,12 @@ impl ScriptedModel {
 
     /// Also listens on the loopback of another network namespace.
     pub fn listen_in(&self, netns: &File, port: u16) {
-        let listener = run_in(netns, || TcpListener::bind((Ipv4Addr::LOCALHOST, port)));
+        self.listen_at(netns, (Ipv4Addr::LOCALHOST, port).into());
+    }
+
+    /// Also listens at an address of another network namespace.
+    pub fn listen_at(&self, netns: &File, address: SocketAddr) {
+        let listener = run_in(netns, || TcpListener::bind(address));
         self.serve_listener(listener.expect("a free port"));
     }
 

@@ -10,6 +10,7 @@ from inspect_ai.util._restic import resolver
 from inspect_task import keep_number
 
 from tidepool.adapters.inspect_ai import TidepoolEnvironment, skips_untouched_servers
+from tidepool.adapters.turns import read_turn_options
 
 SET = "tmux new -d bash --norc; tmux send 'x=21; tmux wait -S set' Enter; tmux wait set"
 DOUBLE = "tmux send 'echo $((x *= 2)) >/x; tmux wait -S got' Enter && tmux wait got && cat /x"
@@ -81,3 +82,13 @@ def test_variable_for_untouched_servers_takes_the_usual_words_and_refuses_others
     monkeypatch.setenv(name, "maybe")
     with pytest.raises(ValueError, match=name):
         skips_untouched_servers()
+
+
+def test_variables_name_model_servers_and_the_durability(monkeypatch):
+    monkeypatch.setenv("TIDEPOOL_MODEL_AT", "10.0.0.7:8200, @models")
+    monkeypatch.setenv("TIDEPOOL_DURABILITY", "journaled")
+    options = {"model_at": ("10.0.0.7:8200", "@models"), "durability": "journaled"}
+    assert read_turn_options() == options
+    monkeypatch.setenv("TIDEPOOL_DURABILITY", "later")
+    with pytest.raises(ValueError, match="TIDEPOOL_DURABILITY"):
+        read_turn_options()

@@ -36,6 +36,7 @@ MAX_TTL_S = (1 << 32) - 1
 STRICT_FIELDS = {"needs", "egress", "sleep_after_s", "isolation", "host"}
 STRICT_FIELDS |= {"ttl_s", "on_expiry", "labels", "group", "volumes", "image_mounts"}
 STRICT_FIELDS |= {"if_unrestorable", "require_processes", "nested_namespaces", "private_networks"}
+STRICT_FIELDS |= {"model_at"}
 
 
 class FileContent:
@@ -137,6 +138,7 @@ class AsyncClient:
         mounts: Mapping[str, str] | None = None,
         agent: str | None = None,
         model_urls: Mapping[str, str] | None = None,
+        model_at: Sequence[str] = (),
     ) -> AsyncSandbox:
         """Starts a sandbox. `cwd`, `env` and `user` are the defaults of its commands.
 
@@ -176,6 +178,9 @@ class AsyncClient:
         With `require_processes`, a turn fails if its processes cannot be saved. `if_unrestorable`
         tells how a failover goes on if no host can restore the processes: with the files alone,
         from an older checkpoint, or not until a host can.
+
+        `model_at` names model servers as HOST or HOST:PORT. The sandbox can reach them, even at
+        private addresses, and each step that an agent inside sends there ends a turn.
 
         `mounts` has a directory of the host for each path, read-only if it ends in `:ro`.
         `private_networks`, `nested_namespaces`, `agent` and `model_urls` are the options of
@@ -233,6 +238,7 @@ class AsyncClient:
             "nested_namespaces": nested_namespaces,
             "agent": agent,
             "model_urls": dict(model_urls or {}),
+            "model_at": [model_at] if isinstance(model_at, str) else list(model_at),
         }
         request |= {option: value for option, value in further.items() if value}
         request["key"] = bind_key(key, request)

@@ -142,6 +142,7 @@ class SandboxInfo:
     durability: Literal["committed", "journaled"] = detail("committed")
     skip_untouched_servers: bool = detail(False)
     agent: str | None = detail(None)
+    model_at: tuple[str, ...] = detail(())
     domain: str | None = detail(None)
     needs: tuple[str, ...] = detail(())
     ignore: tuple[str, ...] = detail(())

@@ -64,6 +64,11 @@ pub struct CreateSandbox {
     /// URLs of model services by their name, instead of the public ones or beside them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub model_urls: BTreeMap<String, String>,
+    /// Model servers, as `HOST[:PORT]` or `@models`. The sandbox can reach them, and each step that
+    /// it sends there ends a turn. Default: with a network, those of its team or else of its host.
+    /// Send them to the strict route.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub model_at: Vec<String>,
     /// Makes [`Fallback::Older`] the default of `if_unrestorable`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub accept_older: bool,
@@ -292,6 +297,9 @@ pub struct SandboxInfo {
     /// The profile of its agent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<String>,
+    /// The model servers whose steps end its turns.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub model_at: Vec<String>,
     /// Features that each of its hosts must have.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<String>,

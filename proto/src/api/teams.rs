@@ -31,6 +31,9 @@ pub struct TeamSettings {
     pub accounts: bool,
     /// Its sandboxes, builds, pulls and model URLs may reach private addresses.
     pub private_networks: bool,
+    /// The default of `model_at` for its new sandboxes and forks. These servers may be private.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub model_at: Vec<String>,
     /// The isolation that its new sandboxes and forks must have. With `vm`, it cannot run builds.
     pub isolation: Option<Isolation>,
 }

@@ -19,9 +19,11 @@
 //! | `admission` | keys, tokens and access tokens |
 //! | `gateway`, `host` | secrets, and the repetition of requests to the host |
 //! | `signers`, `durable_ports` | the sandboxes that may have signed a URL; a choice of ports |
+//! | `agents` | the agent and the model servers in a sandbox's metadata |
 //! | `record`, `network`, `error` | the E2B state of a sandbox; its rules; errors |
 
 mod admission;
+mod agents;
 mod command;
 mod commit;
 mod control;

@@ -19,6 +19,7 @@ use crate::rules::Treatment;
 use crate::server::Duplex;
 use crate::session::serve_http;
 use crate::sniff::{Protocol, recognize};
+use crate::steps::note_unrecognized;
 use crate::target::Destination;
 use crate::tunnel::{admit_tunnel, join_sockets};
 use crate::upstream::{Link, connect, connect_tls};
@@ -128,6 +129,9 @@ async fn choose_way(client: &Client, stream: &mut TcpStream) -> io::Result<()> {
     set_socket_linger(&*stream, Some(Duration::ZERO))?;
     client.note_usage(&to, true);
     proxy.check_address(&to).await?;
+    if !start.is_empty() {
+        note_unrecognized(proxy, &to, " (opaque, or not HTTP/1)").await;
+    }
     let _ticket = admit_tunnel(proxy, &to).await?;
     let mut server = connect(proxy, &to, spare).await?;
     server.write_all(&start).await?;
@@ -143,6 +147,7 @@ async fn needs_opening(proxy: &EgressProxy, to: &Destination) -> bool {
     }
     !proxy.rules().is_opaque(to)
         && (proxy.treatment() != Treatment::Pass
+            || proxy.is_model_server(to).await
             || proxy.check_address(to).await.is_err()
             || !proxy
                 .find_additions(to)

@@ -9,7 +9,7 @@ use http::uri::Authority;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header, request, response};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
-use tidepool_model_proxy::Body;
+use tidepool_model_proxy::{Body, Outcome, is_unrecognized, may_be_step};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::head::{DroppedLength, list_tokens};
@@ -17,13 +17,13 @@ use crate::ledger::Ticket;
 use crate::message::{is_known_read, is_plain_post, is_safe};
 use crate::proxy::{EgressProxy, MAX_SPOOLED_BYTES};
 use crate::refusal::{Refusal, build_body};
-use crate::rules::{Dial, Treatment};
+use crate::rules::Treatment;
 use crate::secrets::Lookout;
 use crate::server::{ClientEnd, Interims, Server, Trailers};
+use crate::steps::{note_unrecognized, pass_step};
 use crate::target::{Destination, normalize_name};
 use crate::tunnel::admit_tunnel;
-use crate::upstream::{Spare, complete_headers, connect_http, mask_response};
-use crate::wire::is_malformed;
+use crate::upstream::{Failure, IdleServer, Sender, Spare, complete_headers, mask_response};
 use crate::writes::{Write, is_repeatable, pass_write, run_after_delivery};
 
 /// The bytes of all sandboxes' writes that a host holds at a time.
@@ -72,22 +72,9 @@ pub(crate) struct Exchanges<'a> {
     pub(crate) client: &'a Client,
     /// The server that the client has asked for in TLS.
     pub(crate) tls: Option<Destination>,
-    /// The connection of the last request, with the decision that it rests on.
-    idle: Option<((Destination, Dial), Server)>,
+    idle: Option<IdleServer>,
     /// The ledger's entry for the protocol that the last request has switched to.
     _tunnel: Option<Ticket>,
-}
-
-enum Failure {
-    Refused(Refusal),
-    /// One side has hung up, and so does the proxy.
-    Broken(io::Error),
-}
-
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
-    }
 }
 
 impl<'a> Exchanges<'a> {
@@ -147,7 +134,16 @@ impl<'a> Exchanges<'a> {
             ticket = admit_tunnel(proxy, &to).await?;
         }
         let body = watch_placeholders(proxy, &to, &head, body);
-        let response = self.choose_way(to.clone(), head, body).await?;
+        let path = head.uri.path();
+        if may_switch || head.method == Method::POST && is_unrecognized(path) {
+            note_unrecognized(proxy, &to, path).await;
+        }
+        let is_step = is_plain_post(&head) && may_be_step(path) && !may_switch;
+        let response = if is_step && proxy.is_model_server(&to).await {
+            self.take_step(to.clone(), head, body).await?
+        } else {
+            self.choose_way(to.clone(), head, body).await?
+        };
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             if !may_switch || response.extensions().get::<Server>().is_none() {
                 let text = format!("{to} has switched to a protocol that the host cannot pass on");
@@ -156,6 +152,32 @@ impl<'a> Exchanges<'a> {
             self._tunnel = ticket;
         }
         Ok(response)
+    }
+
+    /// Ends a turn with a request to a model server, unless its body shows that it is no step.
+    async fn take_step(
+        &mut self,
+        to: Destination,
+        head: request::Parts,
+        body: Body,
+    ) -> Result<Response<Body>, Failure> {
+        let route = (to.clone(), self.client.proxy.judge(&to)?);
+        ask_for_body(&head);
+        let sender = self.prepare_sender(to.clone());
+        let passed = pass_step(sender, self.client.port, Request::from_parts(head, body));
+        match passed.await.map_err(Failure::Broken)? {
+            Outcome::Answered(response) => {
+                // The answer is whole by now, so a server that closes after it has hung up.
+                let server = response.extensions().get::<Server>().cloned();
+                let server = server.filter(|server| !server.has_hung_up());
+                self.idle = server.map(|server| (route, server));
+                Ok(response)
+            }
+            Outcome::NoStep(request) => {
+                let (head, body) = request.into_parts();
+                self.choose_way(to, head, body).await
+            }
+        }
     }
 
     /// Sends a read at once, and a write through the ledger.
@@ -228,31 +250,22 @@ impl<'a> Exchanges<'a> {
     async fn forward(
         &mut self,
         to: Destination,
-        mut request: Request<Body>,
+        request: Request<Body>,
     ) -> Result<Response<Body>, Failure> {
-        let (proxy, is_tls) = (&self.client.proxy, self.tls.is_some());
-        let masks = complete_headers(proxy, &to, is_tls, request.headers_mut()).await?;
-        let route = (to.clone(), proxy.judge(&to)?);
-        let idle = self.idle.take();
-        let server = match idle.filter(|(known, server)| *known == route && !server.has_hung_up()) {
-            Some((_, server)) => server,
-            None => connect_http(proxy, &to, is_tls, Some(&self.client.spare)).await?,
-        };
-        let response = server.send_request(request).await.map_err(|e| {
-            if !is_malformed(&e) {
-                return Failure::Broken(e);
-            }
-            Failure::Broken(Refusal::failed(format!("the response of {to} has {e}")).into())
-        })?;
-        let status = response.status().as_u16();
-        let response = mask_response(response, &masks).ok_or_else(|| {
-            let text = format!(
-                "{to} sent status {status}, with a compressed body that could hide a secret"
-            );
-            Refusal::of_write("answered", text)
-        })?;
-        self.idle = Some((route, server));
+        let route = (to.clone(), self.client.proxy.judge(&to)?);
+        let response = self.prepare_sender(to).send(request).await?;
+        self.idle = (response.extensions().get().cloned()).map(|server| (route, server));
         Ok(response)
+    }
+
+    fn prepare_sender(&mut self, to: Destination) -> Sender {
+        Sender {
+            proxy: self.client.proxy.clone(),
+            to,
+            is_tls: self.tls.is_some(),
+            idle: self.idle.take(),
+            spare: self.client.spare.clone(),
+        }
     }
 }
 
@@ -313,11 +326,8 @@ impl AsRef<[u8]> for Spooled {
     }
 }
 
-async fn spool_body(
-    proxy: &EgressProxy,
-    head: &mut request::Parts,
-    mut body: Body,
-) -> Result<Bytes, Failure> {
+/// Lets a client go on that waits for the status 100.
+fn ask_for_body(head: &request::Parts) {
     if let Some(Interims(interims)) = head.extensions.get()
         && list_tokens(&head.headers, header::EXPECT) == ["100-continue"]
     {
@@ -325,6 +335,14 @@ async fn spool_body(
         go_on.status = StatusCode::CONTINUE;
         let _ = interims.try_send(go_on);
     }
+}
+
+async fn spool_body(
+    proxy: &EgressProxy,
+    head: &mut request::Parts,
+    mut body: Body,
+) -> Result<Bytes, Failure> {
+    ask_for_body(head);
     let take = |limit: &Arc<Semaphore>, bytes: usize| {
         limit
             .clone()

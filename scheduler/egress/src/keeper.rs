@@ -8,6 +8,7 @@ use tidepool_proto::api::egress::WriteInfo;
 use tokio::net::TcpStream;
 
 use crate::entry::{Entry, LedgerMark};
+use crate::model_servers::Reach;
 use crate::secrets::Secret;
 
 #[async_trait]
@@ -15,8 +16,8 @@ pub trait Keeper: Send + Sync {
     /// Returns the sandbox's next connection, with the address that it was meant for.
     async fn accept(&self) -> io::Result<(TcpStream, SocketAddrV4)>;
 
-    /// An address that no rule can open is `PermissionDenied`.
-    async fn connect(&self, to: SocketAddrV4) -> io::Result<TcpStream>;
+    /// An address beyond both `reach` and the sandbox's network is `PermissionDenied`.
+    async fn connect(&self, to: SocketAddrV4, reach: Reach) -> io::Result<TcpStream>;
 
     /// Counts the bytes that a client in the sandbox has yet to read.
     async fn count_unread_bytes(&self, server_port: u16, client_port: u16) -> u64;

@@ -8,6 +8,7 @@
 //! | `connection` | accepts connections, and opens their TLS where needed |
 //! | `knock`, `session` | answer an attempt to connect; read the requests of one connection |
 //! | `exchange`, `tunnel` | pass on an HTTP request; pass on unread bytes |
+//! | `steps` | hands an agent's request for its next step to the model proxy |
 //! | `writes`, `recording` | the steps of one write; its response while it passes |
 //! | `upstream` | connections and requests to servers |
 //! | `server`, `wire` | HTTP/1 with one server; its messages on a stream |
@@ -16,6 +17,7 @@
 //! | `keeper`, `authority` | the host's side; certificates |
 //! | `guards`, `resemblance`, `entry` | the verdict on a write; its evidence; the stored forms |
 //! | `fingerprint`, `volatile`, `summary`, `graphql`, `models` | the content of a request |
+//! | `model_servers` | the servers whose steps end turns |
 //! | `book`, `rules`, `target`, `secrets`, `message`, `sniff`, `refusal` | decisions, without IO |
 //! | `head`, `names` | heads of HTTP/1; the addresses that names have had; both without IO |
 
@@ -32,6 +34,7 @@ mod keeper;
 mod knock;
 mod ledger;
 mod message;
+mod model_servers;
 mod models;
 mod names;
 mod notes;
@@ -44,6 +47,7 @@ mod secrets;
 mod server;
 mod session;
 mod sniff;
+mod steps;
 mod summary;
 mod target;
 mod tunnel;
@@ -59,6 +63,7 @@ pub use entry::{Entry, LedgerMark};
 pub use keeper::Keeper;
 pub use knock::answer_knock;
 pub use ledger::{CaptureHold, Ledger, PATIENCE, Patience};
+pub use model_servers::{ModelServers, Reach, check_model_servers, names_private_address};
 pub use names::KnownNames;
 pub use notes::Notes;
 pub use proxy::{EgressProxy, Setup};

@@ -2,7 +2,7 @@
 
 use crate::target::Pattern;
 
-const PRESET: &str = "@models";
+pub(crate) const PRESET: &str = "@models";
 const HOSTS: [&str; 11] = [
     "aiplatform.googleapis.com",
     "api.anthropic.com",

@@ -8,6 +8,7 @@ use std::time::Instant;
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
+use tidepool_model_proxy::Interceptor;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
 
@@ -15,11 +16,12 @@ use crate::authority::{Authority, Certificates};
 use crate::book::Book;
 use crate::keeper::Keeper;
 use crate::ledger::Ledger;
+use crate::model_servers::{ModelServers, Reach};
 use crate::names::{KnownNames, Names, list_stems};
 use crate::refusal::Refusal;
 use crate::rules::{Dial, Rules, Treatment};
 use crate::secrets::Additions;
-use crate::target::{Destination, normalize_name};
+use crate::target::{Destination, Hosts, Pattern, normalize_name};
 
 /// The most bytes of one sandbox's writes that the host holds at a time.
 pub(crate) const MAX_SPOOLED_BYTES: usize = 256 << 20;
@@ -31,6 +33,9 @@ pub(crate) const WEB_PORTS: [u16; 2] = [80, 443];
 pub struct Setup {
     pub keeper: Arc<dyn Keeper>,
     pub rules: Rules,
+    pub model_servers: ModelServers,
+    /// Takes the steps that go to the model servers.
+    pub interceptor: Option<Arc<dyn Interceptor>>,
     pub transaction: Option<Treatment>,
     pub book: Book,
     /// The instance has outlived a daemon, and was not restored.
@@ -61,6 +66,8 @@ pub struct EgressProxy {
     pub(crate) spool: Arc<Semaphore>,
     /// Connections to servers whose clients have not ended their handshakes, oldest first.
     pub(crate) dialed: Mutex<Vec<(SocketAddrV4, Instant, TcpStream)>>,
+    pub(crate) interceptor: Option<Arc<dyn Interceptor>>,
+    model_servers: ModelServers,
     lookups: Semaphore,
     names: Mutex<Names>,
 }
@@ -71,13 +78,15 @@ impl EgressProxy {
             ledger: Ledger::open(setup.keeper.clone(), setup.book, setup.is_adopted).await?,
             keeper: setup.keeper,
             settings: watch::Sender::new(Settings {
-                rules: setup.rules.into(),
+                rules: setup.rules.add_model_servers(&setup.model_servers).into(),
                 transaction: setup.transaction,
             }),
             certificates: Certificates::new(setup.authority),
             tls: setup.tls,
             spool: Semaphore::new(MAX_SPOOLED_BYTES).into(),
             dialed: Mutex::default(),
+            interceptor: setup.interceptor,
+            model_servers: setup.model_servers,
             lookups: Semaphore::new(MAX_LOOKUPS),
             names: Mutex::default(),
         }))
@@ -85,6 +94,7 @@ impl EgressProxy {
 
     /// Also closes the connections that the new rules forbid.
     pub fn set_rules(&self, rules: Rules) {
+        let rules = rules.add_model_servers(&self.model_servers);
         self.settings
             .send_modify(|settings| settings.rules = rules.into());
     }
@@ -192,6 +202,49 @@ impl EgressProxy {
                 .add_answer(name, &addresses, Instant::now());
         }
         addresses
+    }
+
+    /// Returns whether a destination is a model server, by whichever name or address.
+    pub(crate) async fn is_model_server(&self, to: &Destination) -> bool {
+        for server in &self.model_servers.0 {
+            let pattern = &server.pattern;
+            // Many names may share the address of a server that is named by its name.
+            let is_match = match to.name {
+                Some(_) => pattern.has_host(to) || pattern.has_address(to.address),
+                None => self.leads_to(pattern, to.address).await,
+            };
+            if is_match {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns the widest reach of the model servers that have this address.
+    pub(crate) async fn choose_reach(&self, address: SocketAddrV4) -> Reach {
+        let mut reach = Reach::Public;
+        for server in &self.model_servers.0 {
+            if server.reach > reach && self.leads_to(&server.pattern, address).await {
+                reach = server.reach;
+            }
+        }
+        reach
+    }
+
+    /// Returns whether a pattern has an address, or a name that the host has resolved to it.
+    async fn leads_to(&self, pattern: &Pattern, address: SocketAddrV4) -> bool {
+        if !pattern.ports.contains(&address.port()) {
+            return false;
+        }
+        match &pattern.hosts {
+            Hosts::Range(range) => range.contains(address.ip()),
+            Hosts::Name(name) => self.resolve(name).await.contains(address.ip()),
+            Hosts::Below(_) => {
+                let mut names = self.names.lock();
+                let found = names.find_name(*address.ip(), |name| pattern.has_name(name));
+                found.is_some()
+            }
+        }
     }
 
     /// Lists the addresses at which to reach an allowed destination, the best one first.

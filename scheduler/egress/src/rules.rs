@@ -3,6 +3,7 @@
 use http::{HeaderName, HeaderValue};
 use tidepool_proto::api::egress::{EgressPolicy, WriteMode};
 
+use crate::model_servers::ModelServers;
 use crate::models::{is_model_call, parse_preset};
 use crate::secrets::{check_name, list_references};
 use crate::target::{Destination, Hosts, Pattern};
@@ -110,6 +111,13 @@ impl Rules {
         }
         secrets.into_iter().try_for_each(check_name)?;
         Ok(rules)
+    }
+
+    /// Also allows the model servers, whatever the policy says.
+    pub(crate) fn add_model_servers(mut self, servers: &ModelServers) -> Self {
+        let patterns = servers.0.iter().map(|server| server.pattern.clone());
+        self.allow.extend(patterns);
+        self
     }
 
     /// Lists the secrets with a placeholder, and those in headers.

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderMap, Response, header};
+use http::{HeaderMap, Request, Response, header};
 use hyper::body::Body as _;
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -21,9 +21,11 @@ use tokio_util::either::Either;
 use crate::head::{Spelling, list_tokens};
 use crate::proxy::EgressProxy;
 use crate::refusal::Refusal;
+use crate::rules::Dial;
 use crate::secrets::Lookout;
 use crate::server::Server;
 use crate::target::Destination;
+use crate::wire::is_malformed;
 
 const CONNECT_TIME: Duration = Duration::from_secs(15);
 const MAX_TRIED_ADDRESSES: usize = 4;
@@ -61,6 +63,57 @@ impl Spare {
     }
 }
 
+pub(crate) enum Failure {
+    Refused(Refusal),
+    /// One side has hung up, and so does the proxy.
+    Broken(io::Error),
+}
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+/// The connection of a client's last request, with the decision that it rests on.
+pub(crate) type IdleServer = ((Destination, Dial), Server);
+
+/// Sends one request that needs no entry in the ledger.
+pub(crate) struct Sender {
+    pub(crate) proxy: Arc<EgressProxy>,
+    pub(crate) to: Destination,
+    pub(crate) is_tls: bool,
+    pub(crate) idle: Option<IdleServer>,
+    pub(crate) spare: Spare,
+}
+
+impl Sender {
+    /// The response has its [`Server`] as an extension.
+    pub(crate) async fn send(self, mut request: Request<Body>) -> Result<Response<Body>, Failure> {
+        let (proxy, to) = (&self.proxy, &self.to);
+        let masks = complete_headers(proxy, to, self.is_tls, request.headers_mut()).await?;
+        let route = (to.clone(), proxy.judge(to)?);
+        let is_usable = |(known, server): &IdleServer| *known == route && !server.has_hung_up();
+        let server = match self.idle.filter(is_usable) {
+            Some((_, server)) => server,
+            None => connect_http(proxy, to, self.is_tls, Some(&self.spare)).await?,
+        };
+        let response = server.send_request(request).await.map_err(|e| {
+            if !is_malformed(&e) {
+                return Failure::Broken(e);
+            }
+            Failure::Broken(Refusal::failed(format!("the response of {to} has {e}")).into())
+        })?;
+        let status = response.status().as_u16();
+        mask_response(response, &masks).ok_or_else(|| {
+            let text = format!(
+                "{to} sent status {status}, with a compressed body that could hide a secret"
+            );
+            Refusal::of_write("answered", text).into()
+        })
+    }
+}
+
 /// Tries the addresses in their order. The rules have allowed them.
 pub(crate) async fn dial(
     proxy: &EgressProxy,
@@ -69,7 +122,8 @@ pub(crate) async fn dial(
 ) -> io::Result<TcpStream> {
     let mut failure = io::Error::other("its name has no IPv4 address");
     for address in addresses.iter().take(MAX_TRIED_ADDRESSES) {
-        let connected = proxy.keeper.connect(SocketAddrV4::new(*address, port));
+        let address = SocketAddrV4::new(*address, port);
+        let connected = (proxy.keeper).connect(address, proxy.choose_reach(address).await);
         match timeout(CONNECT_TIME, connected)
             .await
             .unwrap_or_else(|e| Err(e.into()))
@@ -88,7 +142,7 @@ pub(crate) fn describe_failed_dial(to: &Destination, failure: &io::Error) -> Ref
     if failure.kind() == io::ErrorKind::PermissionDenied {
         Refusal::by_rule(format!(
             "{to} has an address that no rule opens: one of this host, a link-local one, or a \
-             private one without --private-networks"
+             private one without --private-networks or a granted --model-at"
         ))
     } else {
         Refusal::failed(format!("cannot connect to {to}: {failure}"))

@@ -151,6 +151,7 @@ pub fn create_sandbox(request: &CreateSandbox) -> Call<SandboxInfo> {
     let route: &[&str] = if request.needs.is_empty()
         && request.group.is_none()
         && request.egress.is_none()
+        && request.model_at.is_empty()
         && request.sleep_after_s.is_none()
         && request.isolation.is_none()
         && request.host.is_none()

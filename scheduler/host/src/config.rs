@@ -287,6 +287,11 @@ pub struct ModelOptions {
     #[arg(long, value_name = "SERVICE=URL")]
     pub model_url: Vec<String>,
 
+    /// Model server of each new sandbox that has a network, unless the sandbox or its team names
+    /// model servers. Each step that a sandbox sends there ends a turn. May be repeated
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = parse_model_server)]
+    pub model_at: Vec<String>,
+
     /// API key of a model service: SERVICE=file:PATH or SERVICE=env:VARIABLE. Sandboxes get a
     /// placeholder, which the proxy replaces. May be repeated
     #[arg(long, value_name = "SERVICE=SOURCE")]
@@ -299,6 +304,10 @@ pub struct ModelOptions {
     /// How long an agent's unused connection to the model proxy stays open
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse_idle_limit)]
     pub model_idle_limit: humantime::Duration,
+}
+
+fn parse_model_server(text: &str) -> Result<String, String> {
+    tidepool_egress::check_model_servers(&[text.to_owned()]).map(|()| text.to_owned())
 }
 
 fn parse_idle_limit(text: &str) -> Result<humantime::Duration, String> {

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::error::Refusal;
 use crate::proxy::{Connection, ModelProxy};
-use crate::{MAX_BODY, ProxyError, TurnKeeper, box_body};
+use crate::{MAX_BODY, Peer, ProxyError, TurnKeeper, box_body};
 
 /// Connections beyond the limit that are told so at one time. Further ones wait for their turn.
 const MAX_REFUSALS: usize = 64;
@@ -48,6 +48,10 @@ impl<K: TurnKeeper> ModelProxy<K> {
             };
             if let Ok(slot) = slots.clone().try_acquire_owned() {
                 let _slot = Arc::new(slot);
+                let peer = Peer {
+                    port: peer.port(),
+                    server_port: None,
+                };
                 served.spawn((self.clone()).serve_connection(stream, Connection { peer, _slot }));
             } else {
                 refused.spawn(refuse_connection(stream, limit));

@@ -119,10 +119,16 @@ pub(crate) struct Delivery<G> {
     generation: Generation,
     gate: G,
     client: Client,
+    /// The gate opens only once the model has finished.
+    holds_whole: bool,
 }
 
 impl<G: AnswerGate> Delivery<G> {
-    pub(crate) fn new(generation: Generation, gate: G) -> (Self, PendingResponse) {
+    pub(crate) fn new(
+        generation: Generation,
+        gate: G,
+        holds_whole: bool,
+    ) -> (Self, PendingResponse) {
         let ((head_sender, head), (sender, parts)) =
             (oneshot::channel(), mpsc::unbounded_channel());
         let client = Client {
@@ -139,6 +145,7 @@ impl<G: AnswerGate> Delivery<G> {
             generation,
             gate,
             client,
+            holds_whole,
         };
         (delivery, PendingResponse { head, parts })
     }
@@ -167,7 +174,9 @@ impl<G: AnswerGate> Delivery<G> {
         let head = self.generation.wait_for_head().await?;
         let framing = Framing::from_headers(&head.headers);
         let to_journal = head.status.is_success().then(|| AnswerHead::new(&head));
-        if !framing.is_stream() {
+        if self.holds_whole {
+            self.generation.wait_for_end().await?;
+        } else if !framing.is_stream() {
             self.wait_for_document().await?;
         }
         self.open_gate().await;

@@ -1,21 +1,28 @@
 //! The traits through which the proxy asks for checkpoints and journals answers. The host's
 //! `agent/keeper.rs` and `agent/gate.rs` implement them.
 
-use std::net::SocketAddr;
 use std::time::Instant;
 
 use crate::{Answer, ProxyError, TurnRequest};
+
+/// The ports of an agent's connection, as its sandbox sees them.
+#[derive(Debug, Clone, Copy)]
+pub struct Peer {
+    pub port: u16,
+    /// `None` for the proxy's own listener.
+    pub server_port: Option<u16>,
+}
 
 /// Checkpoints the sandbox of an agent, and journals the answers of its model.
 pub trait TurnKeeper: Send + Sync + 'static {
     type Gate: AnswerGate;
 
-    /// Starts the checkpoint that ends a turn, and does not wait for it. `peer` is the client's
-    /// address if the request came to the proxy's own listener.
+    /// Starts the checkpoint that ends a turn, and does not wait for it. `peer` is `None` for a
+    /// client outside the sandbox.
     fn begin_boundary(
         &self,
         request: &TurnRequest,
-        peer: Option<SocketAddr>,
+        peer: Option<Peer>,
     ) -> impl Future<Output = Result<EndOfTurn<Self::Gate>, ProxyError>> + Send;
 
     /// Notes any request to a model. The result is dropped when its response has ended.

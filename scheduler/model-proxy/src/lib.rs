@@ -10,9 +10,9 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `connections` | accepts connections, within limits |
+//! | `connections`, `interception` | accept connections; take the egress proxy's requests |
 //! | `proxy`, `websocket`, `socket` | route HTTP requests and WebSocket messages |
-//! | `turns` | begins a turn for each request for the next step |
+//! | `steps`, `turns` | read a request for the next step; begin its turn |
 //! | `delivery`, `abandoned` | pass a response to its client, or keep it for the retry |
 //! | `generation` | a response while it arrives from the model |
 //! | `upstream`, `egress`, `services`, `keys`, `mask`, `permit` | reach model services |
@@ -33,6 +33,7 @@ mod error;
 mod events;
 mod framing;
 mod generation;
+mod interception;
 mod keeper;
 mod keys;
 mod mask;
@@ -41,6 +42,7 @@ mod permit;
 mod proxy;
 mod services;
 mod socket;
+mod steps;
 mod turns;
 mod upstream;
 mod websocket;
@@ -50,13 +52,15 @@ use http_body_util::BodyExt;
 pub use answer::{Answer, AnswerHead};
 pub use api::{ModelApi, TurnRequest};
 pub use error::{ProxyError, SettingError};
-pub use keeper::{AnswerGate, EndOfTurn, TurnKeeper};
+pub use interception::{Interceptor, ModelCall, SendRequest, is_unrecognized, may_be_step};
+pub use keeper::{AnswerGate, EndOfTurn, Peer, TurnKeeper};
 pub use keys::{KeySource, PLACEHOLDER_KEY};
 pub use mask::Mask;
 pub use meaning::Meaning;
 pub use permit::{ServiceUse, UseCheck};
 pub use proxy::{ModelProxy, ProxyLimits, ProxySettings};
 pub use services::Services;
+pub use steps::Outcome;
 pub use upstream::Upstream;
 
 /// The largest request and answer of a turn.

@@ -1,25 +1,24 @@
 //! Routes the requests of agents, which may be hostile. The host's `agent/` creates a
-//! `ModelProxy` for each sandbox with an agent.
+//! `ModelProxy` for each sandbox with an agent or a model server.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use http::{HeaderValue, Method, Request, Response, StatusCode, header, request};
-use http_body_util::{BodyExt, Full};
+use http::{Method, Request, Response, StatusCode, header, request};
+use http_body_util::BodyExt;
 use tidepool_basics::tasks;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::api::{Endpoint, ModelApi, RequestTarget, TurnRequest};
-use crate::budget::{MemoryBudget, Reservation};
+use crate::api::{Endpoint, ModelApi, RequestTarget};
+use crate::budget::MemoryBudget;
 use crate::keys::{ApiKey, insert_key};
 use crate::permit::{Permit, ServiceUse, UseCheck};
-use crate::turns::{Turns, parse_request};
+use crate::steps::{Outcome, StepRequest};
+use crate::turns::Turns;
 use crate::upstream::{Upstream, is_websocket};
 use crate::websocket::Relay;
-use crate::{Body, MAX_BODY, ProxyError, Services, TurnKeeper, box_body};
+use crate::{Body, Peer, ProxyError, Services, TurnKeeper};
 
 /// The limits of one sandbox.
 #[derive(Debug, Clone, Copy)]
@@ -50,13 +49,15 @@ pub struct ProxySettings {
     pub check_use: Option<UseCheck>,
     /// A request whose instructions contain one of these texts is not a turn.
     pub side_tasks: &'static [String],
+    /// No byte of an answer passes before the model has finished, so no capture waits for a stream.
+    pub holds_answers_whole: bool,
     pub limits: ProxyLimits,
 }
 
 /// The connection of a request, as an extension of that request.
 #[derive(Clone)]
 pub(crate) struct Connection {
-    pub(crate) peer: SocketAddr,
+    pub(crate) peer: Peer,
     /// Counts it against the limit, also after it has become a WebSocket.
     pub(crate) _slot: Arc<OwnedSemaphorePermit>,
 }
@@ -73,12 +74,20 @@ struct RoutedRequest {
 
 impl RoutedRequest {
     async fn send(self, upstream: Upstream, body: Body) -> Result<Response<Body>, ProxyError> {
-        let response = upstream.send(Request::from_parts(self.head, body)).await?;
-        Ok(match self.key {
-            Some(key) => key.mask_response(response),
-            None => response,
-        })
+        send_masked(upstream, self.key, Request::from_parts(self.head, body)).await
     }
+}
+
+async fn send_masked(
+    upstream: Upstream,
+    key: Option<ApiKey>,
+    request: Request<Body>,
+) -> Result<Response<Body>, ProxyError> {
+    let response = upstream.send(request).await?;
+    Ok(match key {
+        Some(key) => key.mask_response(response),
+        None => response,
+    })
 }
 
 /// A proxy for the agents of one sandbox.
@@ -87,7 +96,7 @@ pub struct ModelProxy<K> {
     services: Services,
     check_use: Option<UseCheck>,
     pub(crate) limits: ProxyLimits,
-    turns: Arc<Turns<K>>,
+    pub(crate) turns: Arc<Turns<K>>,
     /// Ends the WebSockets when the proxy is dropped.
     stop: DropGuard,
 }
@@ -102,6 +111,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
             turns: Arc::new(Turns {
                 keeper,
                 side_tasks: settings.side_tasks,
+                holds_answers_whole: settings.holds_answers_whole,
                 memory: MemoryBudget::new(settings.limits.memory_bytes),
                 abandoned: Arc::default(),
             }),
@@ -166,44 +176,25 @@ impl<K: TurnKeeper> ModelProxy<K> {
         })
     }
 
-    /// Asks the model for the next step while the sandbox is checkpointed.
     async fn answer_step(
         &self,
         api: ModelApi,
-        mut request: RoutedRequest,
+        request: RoutedRequest,
         body: Body,
     ) -> Result<Response<Body>, ProxyError> {
-        let mut memory = self.turns.memory.begin_reservation();
-        let json = read_body(body, &mut memory).await?;
-        let (target, side_tasks) = (request.target.clone(), self.turns.side_tasks);
-        let encoding = request.head.headers.get(header::CONTENT_ENCODING).cloned();
-        let read = move |body: &_| TurnRequest::read(api, &target, body, side_tasks);
-        let parsed = parse_request(json.clone(), encoding, read).await?;
-        if parsed.is_none() {
-            self.turns.keeper.count_unrecognized(&request.target.path);
-        }
-        let (upstream, body) = (self.upstream.clone(), box_body(Full::new(json)));
-        let Some(turn) = parsed.flatten() else {
-            return request.send(upstream, body).await;
+        let upstream = self.upstream.clone();
+        let key = request.key;
+        let send = move |request| send_masked(upstream, key, request);
+        let step = StepRequest {
+            api,
+            target: request.target,
+            request: Request::from_parts(request.head, body),
+            peer: request.connection.map(|connection| connection.peer),
         };
-        let peer = request.connection.take().map(|connection| connection.peer);
-        let (response, feed) = self.turns.begin_turn(turn, peer).await?;
-        // The proxy cannot read compressed events.
-        let (headers, identity) = (
-            &mut request.head.headers,
-            HeaderValue::from_static("identity"),
-        );
-        headers.insert(header::ACCEPT_ENCODING, identity);
-        let asked = async move {
-            let _memory = memory;
-            request.send(upstream, body).await
-        };
-        if let Some(feed) = feed {
-            tasks::spawn(feed.copy(asked));
-        } else {
-            drop(asked);
+        match self.turns.answer_step(step, send.clone()).await? {
+            Outcome::Answered(response) => Ok(response),
+            Outcome::NoStep(request) => send(request).await,
         }
-        response.wait().await
     }
 
     /// Passes a handshake on, and relays messages if the service accepts it.
@@ -239,24 +230,4 @@ impl<K: TurnKeeper> ModelProxy<K> {
         }
         Ok(response)
     }
-}
-
-async fn read_body(mut body: Body, memory: &mut Reservation) -> Result<Bytes, ProxyError> {
-    let (mut whole, mut refusal, mut len) = (BytesMut::new(), None, 0);
-    // Read on after a refusal: a client that is cut off while it sends never sees the status.
-    while len <= 4 * MAX_BODY
-        && let Some(frame) = body.frame().await
-    {
-        let data = frame.map_err(ProxyError::broken)?.into_data();
-        let data = data.unwrap_or_default();
-        len += data.len();
-        if len > MAX_BODY {
-            refusal = Some(ProxyError::too_large("request"));
-        }
-        refusal = refusal.or_else(|| memory.grow(data.len()).err());
-        if refusal.is_none() {
-            whole.extend_from_slice(&data);
-        }
-    }
-    refusal.map_or(Ok(whole.freeze()), Err)
 }

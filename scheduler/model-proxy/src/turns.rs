@@ -1,8 +1,7 @@
-//! Begins a turn for each request for the next step. `proxy` calls it for HTTP requests, and
+//! Begins a turn for each request for the next step. `steps` calls it for HTTP requests, and
 //! `websocket` for messages.
 
 use std::io::Read;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,7 +15,7 @@ use crate::api::count_values;
 use crate::budget::MemoryBudget;
 use crate::delivery::{Delivery, PendingResponse};
 use crate::generation::Feed;
-use crate::{EndOfTurn, MAX_BODY, ProxyError, TurnKeeper, TurnRequest};
+use crate::{EndOfTurn, MAX_BODY, Peer, ProxyError, TurnKeeper, TurnRequest};
 
 /// JSON values in one request.
 const MAX_VALUES: usize = 500_000;
@@ -30,6 +29,7 @@ pub(crate) struct Turns<K> {
     pub(crate) keeper: K,
     /// A request whose instructions contain one of these texts is not a turn.
     pub(crate) side_tasks: &'static [String],
+    pub(crate) holds_answers_whole: bool,
     pub(crate) memory: Arc<MemoryBudget>,
     pub(crate) abandoned: Arc<AbandonedResponses>,
 }
@@ -39,7 +39,7 @@ impl<K: TurnKeeper> Turns<K> {
     pub(crate) async fn begin_turn(
         &self,
         request: TurnRequest,
-        peer: Option<SocketAddr>,
+        peer: Option<Peer>,
     ) -> Result<(PendingResponse, Option<Feed>), ProxyError> {
         let (feed, fresh) = Feed::new(request.api, self.memory.reserve(TURN_BYTES)?);
         let taken_over = self.abandoned.take_over(request.meaning).await;
@@ -52,7 +52,7 @@ impl<K: TurnKeeper> Turns<K> {
             (None, Some(generation)) => (generation, None),
             (None, None) => (fresh, Some(feed)),
         };
-        let (delivery, response) = Delivery::new(generation, gate);
+        let (delivery, response) = Delivery::new(generation, gate, self.holds_answers_whole);
         let abandoned = Arc::downgrade(&self.abandoned);
         tasks::spawn(async move {
             if let Some((generation, gate)) = delivery.run().await

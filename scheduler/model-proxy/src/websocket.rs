@@ -6,7 +6,6 @@
 //! one another.
 
 use std::collections::{HashMap, VecDeque};
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -31,7 +30,7 @@ use crate::keys::ApiKey;
 use crate::permit::Permit;
 use crate::socket::{MessageSink, Messages, explain_error, open_socket};
 use crate::turns::{Turns, parse_request};
-use crate::{ProxyError, TurnKeeper, TurnRequest};
+use crate::{Peer, ProxyError, TurnKeeper, TurnRequest};
 
 const MAX_LANE_NAME_BYTES: usize = 1024;
 const LAST_EVENTS: [&str; 4] = [
@@ -77,7 +76,7 @@ pub(crate) struct Relay<K> {
     turns: Arc<Turns<K>>,
     target: RequestTarget,
     key: Option<ApiKey>,
-    peer: Option<SocketAddr>,
+    peer: Option<Peer>,
     /// Whether it speaks the Responses API. Otherwise its messages end no turn.
     has_turns: bool,
     lanes: Mutex<HashMap<Option<String>, Lane>>,
@@ -88,7 +87,7 @@ impl<K: TurnKeeper> Relay<K> {
         turns: Arc<Turns<K>>,
         target: RequestTarget,
         key: Option<ApiKey>,
-        peer: Option<SocketAddr>,
+        peer: Option<Peer>,
     ) -> Self {
         let has_turns = target.path.ends_with("/responses");
         if !has_turns {

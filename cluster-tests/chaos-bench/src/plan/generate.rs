@@ -4,8 +4,8 @@
 use tidepool_cluster_tests::random::Random;
 
 use super::script::{
-    Action, Fault, GROUP, GROUP_WITH_VOLUME, NO_MOUNT, OWN_VOLUME, Operation, SANDBOXES,
-    SMALL_MEMORY, Script, Setup, Step, Version,
+    Action, Fault, GROUP, GROUP_WITH_VOLUME, MODEL_SERVER, NO_MOUNT, OWN_VOLUME, Operation,
+    SANDBOXES, SMALL_MEMORY, Script, Setup, Step, Version,
 };
 
 /// Operations with their weights. Every seed has these.
@@ -211,6 +211,9 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
     if script.setup.is_wholly_of_0_6(version) && script.setup.hosts > 1 {
         add_reclaims(&mut script.steps, seed);
     }
+    if script.setup.is_wholly_of_0_6(version) && seed % 5 < 3 {
+        add_model_servers(&mut script, seed);
+    }
     let setup = &mut script.setup;
     if setup.is_wholly_of_0_6(version) && setup.store_nodes == 0 && seed % 3 == 1 {
         setup.host_options.push("--replace-node-after=2s".into());
@@ -304,6 +307,28 @@ fn add_ready_instances(Script { setup, steps }: &mut Script, seed: u64) {
                 seed: random.number() as u32,
             });
         steps.extend([before, step, after]);
+    }
+}
+
+/// Gives a model server to the place that may have a ledger and a secret, and rules to others.
+fn add_model_servers(Script { setup, steps }: &mut Script, seed: u64) {
+    let random = &mut Random::new(seed.rotate_left(12) ^ 109);
+    setup.sandbox_options[0].extend(MODEL_SERVER.map(String::from));
+    for step in std::mem::take(steps) {
+        steps.push(step);
+        let is_fault = matches!(step.operation, Operation::Fault(_));
+        for (operation, place, rarity) in [
+            (Operation::Turn(Action::Agent), 0, 25),
+            (Operation::AddRules, step.place, 150),
+        ] {
+            if random.one_in(if is_fault { rarity / 12 } else { rarity }) {
+                steps.push(Step {
+                    operation,
+                    place,
+                    seed: random.number() as u32,
+                });
+            }
+        }
     }
 }
 

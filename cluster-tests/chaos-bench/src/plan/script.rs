@@ -17,6 +17,13 @@ pub(crate) const SMALL_MEMORY: &str = "--total-memory=160MiB";
 /// The option with which each new sandbox of a place keeps its files in a volume of its own.
 pub(crate) const OWN_VOLUME: &str = "--volume=OWN:/w";
 
+/// The options with which a sandbox asks the model on the client's machine directly.
+pub(crate) const MODEL_SERVER: [&str; 2] = [
+    "--model-at=10.99.0.100:8300",
+    "--env=MODEL_URL=http://10.99.0.100:8300/v1",
+];
+pub(crate) const MODEL_SERVER_PORT: u16 = 8300;
+
 /// Such a sandbox lacks the directory of the ticks, which would rule out ready instances.
 pub(crate) const NO_MOUNT: &str = "--label=mounts=none";
 /// Two options of a place that the command line lacks. They make its sandbox a group, and with the
@@ -133,6 +140,8 @@ pub(crate) enum Operation {
     KeepCheckpoint,
     Transact,
     RevokeRules,
+    /// Gives a running sandbox its first rules, which a rollback must leave.
+    AddRules,
     ChangeSecret,
     ReplaceImage,
     Retention,

@@ -15,7 +15,7 @@ use tidepool_model_server::server::Behavior;
 
 use super::e2b::{E2B_KEY, E2B_PORT};
 use super::machine::Machine;
-use crate::plan::script::{MIXED_RELEASE, Setup, Version};
+use crate::plan::script::{MIXED_RELEASE, MODEL_SERVER_PORT, Setup, Version};
 
 pub(crate) const HOST_PORT: u16 = 7440;
 const STORE_PORT: u16 = 7480;
@@ -77,6 +77,8 @@ impl Machines {
                 proxies.push(server.serve_in(&netns));
             }
         }
+        let client = machines.network().open(CLIENT).expect("a namespace");
+        (machines.model).listen_at(&client, (ip(CLIENT), MODEL_SERVER_PORT).into());
         machines.add_host(setup.store_nodes + 1, None);
         machines
     }

@@ -233,11 +233,11 @@ static void start_group(void) {
 
 // An agent inside: it repeats its request until a whole response comes.
 static void ask_model(void) {
-    char path[200], body[300], *response = (char *)content;
-    const char *url = getenv("OPENAI_BASE_URL");
+    char address[16], path[200], body[300], *response = (char *)content;
+    const char *url = getenv("MODEL_URL") ?: getenv("OPENAI_BASE_URL");
     int port;
-    if (!url || sscanf(url, "http://127.0.0.1:%d%199s", &port, path) != 2) errx(1, "no model proxy");
-    struct sockaddr_in proxy = {AF_INET, htons(port), {htonl(INADDR_LOOPBACK)}, {0}};
+    if (!url || sscanf(url, "http://%15[0-9.]:%d%199s", address, &port, path) != 3) errx(1, "no model");
+    struct sockaddr_in proxy = {AF_INET, htons(port), {inet_addr(address)}, {0}};
     int length = sprintf(body,
                          "{\"model\":\"m\",\"messages\":[{\"role\":\"user\",\"content\":\"%ld\"}],"
                          "\"tools\":[{\"type\":\"function\",\"function\":{\"name\":\"bash\"}}]}",
@@ -246,8 +246,9 @@ static void ask_model(void) {
         int fd = must(socket(AF_INET, SOCK_STREAM, 0), "socket");
         long got = 0, more;
         if (!connect(fd, &proxy, sizeof proxy))
-            dprintf(fd, "POST %s/chat/completions HTTP/1.1\r\nHost: m\r\nConnection: close\r\n"
-                        "Content-Length: %d\r\n\r\n%s", path, length, body);
+            dprintf(fd, "POST %s/chat/completions HTTP/1.1\r\nHost: %s\r\nConnection: close\r\n"
+                        "Authorization: %s\r\nContent-Length: %d\r\n\r\n%s",
+                    path, address, getenv("TOKEN") ?: "none", length, body);
         while ((more = read(fd, response + got, sizeof content - got)) > 0) got += more;
         close(fd);
         if (memmem(response, got, "finish_reason", 13)) return;

@@ -122,6 +122,27 @@ pub(super) fn revoke_rules(world: &mut World, sandbox: &mut Sandbox) -> Checked 
     take_checkpoint(world, sandbox)
 }
 
+pub(super) fn is_unfiltered(sandbox: &Sandbox) -> bool {
+    let has_rules = sandbox.has_option("--writes") || sandbox.has_option("--model-at");
+    sandbox.has_option("--network") && !has_rules
+}
+
+pub(super) fn add_rules(world: &mut World, sandbox: &mut Sandbox) -> Checked {
+    save_memory(world, sandbox)?;
+    let name = sandbox.name.clone();
+    let rules = EgressPolicy {
+        allow: vec![world.make_name("host-") + ".test"],
+        ..EgressPolicy::default()
+    };
+    world.ask_about(sandbox, |api| api.ask(calls::replace_egress(&name, &rules)))?;
+    if world.random.one_in(2) {
+        roll_back(world, sandbox)?;
+    }
+    take_turn(world, sandbox, Action::Check)?;
+    let found = world.client.ask(|| calls::show_egress(&name))?;
+    Kind::WrongState.unless(found == rules, || format!("{name} has the rules {found:?}"))
+}
+
 /// Sends a revocation and three permissions at once, through all hosts. None of them may be lost.
 fn change_rules_in_parallel(world: &World, sandbox: &Sandbox) -> Checked {
     let name = &sandbox.name;

@@ -100,7 +100,10 @@ fn applies(world: &World, step: Step) -> bool {
         {
             false
         }
-        Operation::Turn(Action::Agent) => runs && sandbox.has_option("--agent"),
+        Operation::Turn(Action::Agent) => {
+            runs && (sandbox.has_option("--agent") || sandbox.has_option("--model-at"))
+        }
+        Operation::AddRules => runs && egress::is_unfiltered(sandbox),
         Operation::Turn(Action::FillBytes | Action::FillInodes) => {
             runs && sandbox.has_option("--disk")
         }
@@ -188,6 +191,7 @@ fn dispatch(
         Operation::KeepCheckpoint => lend(world, place, history::keep_checkpoint),
         Operation::Transact => lend(world, place, egress::run_transaction),
         Operation::RevokeRules => lend(world, place, egress::revoke_rules),
+        Operation::AddRules => lend(world, place, egress::add_rules),
         Operation::ChangeSecret => egress::change_secret(world),
         Operation::ReplaceImage => store::replace_image(world),
         Operation::Retention => store::set_rule(world, place),

@@ -92,7 +92,7 @@ pub(crate) async fn run(args: EventsArgs, client: &Client, ui: Ui) -> Result<(),
 
 /// Warns if the stop, sleep or move that has just ended has cut a request of the sandbox's agent.
 pub(super) async fn warn_of_cut_request(sandbox: &SandboxInfo, client: &Client, ui: Ui) {
-    if sandbox.agent.is_none() {
+    if sandbox.agent.is_none() && sandbox.model_at.is_empty() {
         return;
     }
     let range = EventRange {

@@ -63,6 +63,11 @@ pub(crate) struct SandboxOptions {
     /// repeatable
     #[arg(long, value_name = "SERVICE=URL", requires = "agent", value_parser = parse_model_url)]
     model_url: Vec<(String, String)>,
+    /// Let the sandbox reach this model server, and end a turn at each step that goes there;
+    /// `@models` names the well-known providers; repeatable [default: with a network, the team's or
+    /// the host's setting]
+    #[arg(long, value_name = "HOST[:PORT]")]
+    model_at: Vec<String>,
     /// What to do after a failure, if no host can restore the sandbox's newest processes [default:
     /// files]
     #[arg(long, value_enum, value_name = "WAY")]
@@ -147,7 +152,7 @@ impl From<FallbackOption> for Fallback {
 impl SandboxOptions {
     /// Tells whether any option is about the network.
     pub(crate) fn chooses_network(&self) -> bool {
-        self.network.is_some() || self.opens_network()
+        self.network.is_some() || self.opens_network() || !self.model_at.is_empty()
     }
 
     /// Refuses options that contradict each other.
@@ -189,6 +194,7 @@ impl SandboxOptions {
             ignore: self.ignore,
             agent: self.agent,
             model_urls: self.model_url.into_iter().collect(),
+            model_at: self.model_at,
             accept_older: self.accept_older,
             if_unrestorable: self.if_unrestorable.map(Fallback::from),
             require_processes: self.require_processes,

@@ -151,6 +151,9 @@ pub(crate) fn describe(s: &SandboxInfo) -> String {
     if let Some(agent) = &s.agent {
         rows.push(("agent", human::escape(agent)));
     }
+    if !s.model_at.is_empty() {
+        rows.push(("model servers", human::escape(&s.model_at.join(", "))));
+    }
     if s.activity.unprotected_answers > 0 {
         let answers = human::count(s.activity.unprotected_answers, "answer", "answers");
         rows.push((

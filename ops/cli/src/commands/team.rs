@@ -89,6 +89,10 @@ pub(crate) struct Changes {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true")]
     private_networks: Option<bool>,
+    /// Model server of the team's new sandboxes, which may be private. Each step that goes there
+    /// ends a turn. Repeatable; replaces the previous list
+    #[arg(long, value_name = "HOST[:PORT]")]
+    model_at: Vec<String>,
     /// Isolation that the team's new sandboxes must have; `none` removes the requirement, so that
     /// any isolation is allowed
     #[arg(long, value_name = "KIND", value_parser = ["container", "vm", NONE])]
@@ -130,6 +134,7 @@ impl Changes {
             requests_per_minute: quota(self.requests, old.requests_per_minute),
             images: list(&self.image, old.images),
             mounts: list(&self.mount, old.mounts),
+            model_at: list(&self.model_at, old.model_at),
             accounts: self.accounts.unwrap_or(old.accounts),
             private_networks: self.private_networks.unwrap_or(old.private_networks),
             isolation: self
@@ -227,6 +232,7 @@ async fn show_team(name: Option<String>, client: &Client, ui: Ui) -> Result<(), 
             ("requests", rate.unwrap_or_else(|| "no limit".into())),
             ("shared images", list(&set.images)),
             ("mounts", list(&set.mounts)),
+            ("model servers", list(&set.model_at)),
             ("accounts", grant(set.accounts)),
             ("private networks", grant(set.private_networks)),
             (

@@ -31,6 +31,7 @@ from ..incidents import merge_incidents, parse_incidents
 from ..records import Json
 from . import MAX_OUTPUT_BYTES, TTL_S, describe_incidents
 from .harbor_compose import ComposeTask, read_task
+from .turns import Durability, ModelServers, select_turn_options
 
 # The trials of a task build one after the other, so that only the first one runs its steps.
 _build_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -45,6 +46,13 @@ class TidepoolOptions(EnvironmentOptions):
     image: str | None = Field(default=None, description="The imported image for all tasks.")
     skip_untouched_servers: bool = Field(
         default=False, description="A turn keeps the dump of servers that it cannot have touched."
+    )
+    durability: Durability = Field(
+        default="committed", description="With `journaled`, a result returns before its checkpoint."
+    )
+    agent: str | None = Field(default=None, description="The profile of the installed agent.")
+    model_at: ModelServers = Field(
+        default=(), description="The model servers of the installed agent, as HOST[:PORT]."
     )
 
 
@@ -169,8 +177,8 @@ class TidepoolEnvironment(BaseEnvironment):
             egress=translate_policy(self.network_policy) if self._needs_rules() else None,
             memory_bytes=memory_mb << 20 if memory_mb else None,
             disk_bytes=disk_mb << 20 if disk_mb else None,
-            skip_untouched_servers=self.options.skip_untouched_servers,
             ttl=TTL_S,
+            **select_turn_options(self.options),
         )
         if entrypoint:
             # The same command as in Harbor's Docker environment.

@@ -23,7 +23,7 @@ from inspect_ai.util import (
     store,
 )
 from inspect_ai.util import SandboxEnvironmentLimits as Limits
-from pydantic import BaseModel, TypeAdapter
+from pydantic import BaseModel
 
 from .. import AsyncClient, AsyncSandbox, InvalidError, UnavailableError
 from ..forks import make_name
@@ -39,6 +39,7 @@ from .compose import (
     read_service,
 )
 from .service import ServiceImages, start_service
+from .turns import Durability, ModelServers, read_turn_options
 
 NAME_PREFIX = "inspect"
 STORE_KEY = "tidepool:checkpoint"
@@ -48,9 +49,7 @@ _images_by_task: dict[str, ServiceImages] = {}
 
 
 def skips_untouched_servers() -> bool:
-    """A Dockerfile or a Compose file has no place for this option."""
-    name = "TIDEPOOL_SKIP_UNTOUCHED_SERVERS"
-    return TypeAdapter(bool, config={"title": name}).validate_python(os.getenv(name) or False)
+    return bool(read_turn_options().get("skip_untouched_servers"))
 
 
 class TidepoolConfig(BaseModel, frozen=True, extra="forbid"):
@@ -63,6 +62,9 @@ class TidepoolConfig(BaseModel, frozen=True, extra="forbid"):
     skip_untouched_servers: bool = False
     memory_bytes: int | None = None
     disk_bytes: int | None = None
+    durability: Durability = "committed"
+    agent: str | None = None
+    model_at: ModelServers = ()
 
 
 def describe_config(config: str | ComposeConfig, metadata: dict[str, str]) -> Json:
@@ -125,12 +127,13 @@ async def start_config(
         if find_obstacle(project):
             project = await images.provide_images(client, project)
             network = project.wants_network
-            group = await client.create(project, name=name, network=network, ttl=TTL_S)
+            options = read_turn_options()
+            options.pop("skip_untouched_servers", None)  # A group always dumps.
+            group = await client.create(project, name=name, network=network, ttl=TTL_S, **options)
             return group, {member: member for member in project.services}
         service = convert_project(project)
     image = await images.provide_image(client, service)
-    if skips_untouched_servers():
-        service.create["skip_untouched_servers"] = True
+    service.create.update(read_turn_options())
     return await start_service(client, service, image, name), {service.name: None}
 
 
@@ -167,7 +170,7 @@ class TidepoolEnvironment(SandboxEnvironment):
         cls, task_name: str, config: SandboxEnvironmentConfigType | None, metadata: dict[str, str]
     ) -> dict[str, SandboxEnvironment]:
         if not isinstance(config, TidepoolConfig) and (image := os.getenv("TIDEPOOL_IMAGE")):
-            config = TidepoolConfig(image=image, skip_untouched_servers=skips_untouched_servers())
+            config = TidepoolConfig(image=image, **read_turn_options())
         if not isinstance(config, TidepoolConfig | ComposeConfig | str):
             raise ValueError(
                 f"{task_name} has the sandbox configuration {config!r}; "

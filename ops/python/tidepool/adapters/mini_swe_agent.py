@@ -17,6 +17,7 @@ from .. import Client, InvalidError, Sandbox
 from ..blocking import is_loop_thread
 from ..forks import make_name
 from . import MAX_OUTPUT_BYTES, TTL_S, describe_incidents, merge_output
+from .turns import Durability, ModelServers, select_turn_options
 
 SUBMIT_LINE = "COMPLETE_TASK_AND_SUBMIT_FINAL_OUTPUT"
 
@@ -30,6 +31,9 @@ class TidepoolConfig(BaseModel):
     interpreter: list[str] = ["bash", "-lc"]
     network: bool = False
     skip_untouched_servers: bool = False
+    durability: Durability = "committed"
+    agent: str | None = None
+    model_at: ModelServers = ()
 
 
 class TidepoolEnvironment:
@@ -45,8 +49,8 @@ class TidepoolEnvironment:
             cwd=config.cwd,
             env=forwarded | config.env,
             network=config.network,
-            skip_untouched_servers=config.skip_untouched_servers,
             ttl=TTL_S,
+            **select_turn_options(config),
         )
         # The harness never calls this. It expects an environment to clean up when it is dropped.
         self.cleanup = weakref.finalize(self, remove_sandbox, client, self.sandbox)

@@ -18,6 +18,7 @@ from .. import AsyncClient, AsyncFiles, AsyncSandbox, Incident, NotFoundError
 from ..forks import make_name
 from ..incidents import merge_incidents
 from . import MAX_OUTPUT_BYTES, TTL_S, adopt_sandbox
+from .turns import Durability, ModelServers, select_turn_options
 
 
 class TidepoolOptions(BaseSandboxClientOptions):
@@ -28,6 +29,9 @@ class TidepoolOptions(BaseSandboxClientOptions):
     keep: bool = False
     """Keeps the stopped sandbox after a run, so that a resumed run gets its processes back."""
     skip_untouched_servers: bool = False
+    durability: Durability = "committed"
+    agent: str | None = None
+    model_at: ModelServers = ()
 
 
 class TidepoolState(SandboxSessionState):
@@ -183,6 +187,6 @@ class TidepoolSandboxClient(BaseSandboxClient[TidepoolOptions]):
             name=make_name("openai"),
             cwd=manifest.root,
             network=options.network,
-            skip_untouched_servers=options.skip_untouched_servers,
             ttl=TTL_S,
+            **select_turn_options(options),
         )

@@ -17,6 +17,7 @@ use tidepool_proto::api::{
 };
 use tidepool_proto::turn::ExitStatus;
 
+use crate::agents::AgentSettings;
 use crate::command::Command;
 use crate::control::documents::{Options, describe_sandbox};
 use crate::control::snapshots::find_snapshot;
@@ -176,7 +177,10 @@ async fn begin_timeout(sandbox: &Sandbox, timeout_s: Option<u32>) -> Result<Reco
 
 async fn start_image(sandbox: &Sandbox, image: &str, new: &NewSandbox) -> Result<()> {
     let record = new.build_record();
+    let AgentSettings { agent, model_at } = AgentSettings::from_metadata(&record.metadata);
     let create = CreateSandbox {
+        agent,
+        model_at,
         name: sandbox.id.clone(),
         image: check_image_name(image)?.to_owned(),
         cpu_millis: new.cpu_millis(),
@@ -218,6 +222,12 @@ async fn start_snapshot(
     let mut record = new.build_record();
     if !record.volume_mounts.is_empty() {
         return Err(Error::not_offered("volumes in a sandbox from a snapshot"));
+    }
+    let agent = AgentSettings::from_metadata(&record.metadata);
+    if !agent.is_empty() && agent != AgentSettings::from_metadata(&taken.metadata) {
+        return Err(Error::not_offered(
+            "another agent or other model servers than a snapshot has",
+        ));
     }
     record.env = taken.env.into_iter().chain(record.env).collect();
     let egress = record.network.build_policy(record.has_internet)?;

@@ -48,15 +48,22 @@ pub(super) async fn update_network(sandbox: Sandbox, body: Bytes) -> Result<Stat
         network.translate(has_internet)?,
         sandbox.read_record().await?.network,
     );
+    apply_rules(&sandbox, new).await?;
+    network.allow_public_traffic = created.allow_public_traffic;
+    network.mask_request_host = created.mask_request_host;
+    let noted = sandbox.update_record(|record| {
+        (record.network, record.has_internet) = (network.clone(), has_internet);
+        Ok(())
+    });
+    noted.await.map(|_| StatusCode::NO_CONTENT)
+}
+
+/// Keeps the rules that E2B's API cannot name, such as the treatment of writes.
+async fn apply_rules(sandbox: &Sandbox, new: EgressPolicy) -> Result<()> {
     let host = &sandbox.gateway.host;
-    let Some(old) = allow(
-        Code::Conflict,
-        host.ask(calls::show_egress(&sandbox.id)).await,
-    )?
-    else {
-        return Err(Error::not_offered(
-            "updates of the network of a sandbox without rules; create it with an empty denyOut",
-        ));
+    let shown = host.ask(calls::show_egress(&sandbox.id)).await;
+    let Some(old) = allow(Code::Conflict, shown)? else {
+        return add_first_rules(sandbox, &new).await;
     };
     let policy = EgressPolicy {
         allow: new.allow,
@@ -76,13 +83,27 @@ pub(super) async fn update_network(sandbox: Sandbox, body: Bytes) -> Result<Stat
         host.ask(calls::replace_egress(&sandbox.id, &policy))
             .await?;
     }
-    network.allow_public_traffic = created.allow_public_traffic;
-    network.mask_request_host = created.mask_request_host;
-    let noted = sandbox.update_record(|record| {
-        (record.network, record.has_internet) = (network.clone(), has_internet);
-        Ok(())
-    });
-    noted.await.map(|_| StatusCode::NO_CONTENT)
+    Ok(())
+}
+
+/// Filters a sandbox, unless the policy only asks for what the sandbox has without rules.
+async fn add_first_rules(sandbox: &Sandbox, policy: &EgressPolicy) -> Result<()> {
+    let has_internet = sandbox.read_record().await?.has_internet;
+    let is_same = if has_internet {
+        policy.allow_others && policy.deny.is_empty() && policy.headers.is_empty()
+    } else {
+        !policy.allow_others && policy.allow.is_empty()
+    };
+    if is_same {
+        return Ok(());
+    }
+    if !has_internet {
+        return Err(Error::not_offered(
+            "a network for a sandbox that was created without internet access and without rules",
+        ));
+    }
+    let replaced = (sandbox.gateway.host).ask(calls::replace_egress(&sandbox.id, policy));
+    replaced.await.map(drop)
 }
 
 #[derive(Deserialize)]

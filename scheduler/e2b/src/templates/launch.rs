@@ -10,6 +10,7 @@ use tidepool_proto::api::{BuildBase, CreateSandbox, ExecRequest, ForkRequest};
 use super::record::{Resources, split_reference};
 use super::steps::list_shell_argv;
 use super::template::{Template, name_snapshot, provide_image, remove_sandbox};
+use crate::agents::AgentSettings;
 use crate::command::{Command, CommandEvent};
 use crate::error::{Code, Error, Result, allow};
 use crate::gateway::Gateway;
@@ -68,8 +69,8 @@ pub(crate) async fn find_snapshot_of_build(
 }
 
 impl BuildSnapshot {
-    /// Starts a sandbox as a fork. One that needs volumes, other limits or rules starts from the
-    /// files alone, and runs the start command itself.
+    /// Starts a sandbox as a fork. One that needs volumes, other limits, rules or an agent starts
+    /// from the files alone, and runs the start command itself.
     pub(crate) async fn start_sandbox(
         &self,
         sandbox: &Sandbox,
@@ -82,6 +83,7 @@ impl BuildSnapshot {
         if record.has_internet
             && record.network.is_plain()
             && record.volume_mounts.is_empty()
+            && AgentSettings::from_metadata(&record.metadata).is_empty()
             && memory_mb.is_none_or(|mb| Some(mb) == launch.resources.memory_mb)
         {
             let fork = ForkRequest {
@@ -129,7 +131,10 @@ impl Launch {
         image: String,
         record: &Record,
     ) -> Result<()> {
+        let AgentSettings { agent, model_at } = AgentSettings::from_metadata(&record.metadata);
         let create = CreateSandbox {
+            agent,
+            model_at,
             name: sandbox.id.clone(),
             image,
             // Requests without a user are the gateway's own.

@@ -1,13 +1,12 @@
 //! Holds the answer of a model back until `sandbox/order.rs` lets it pass. `keeper.rs` makes a
 //! [`Gate`] for each request, and the model proxy drives it.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
 use tidepool_basics::tasks;
-use tidepool_model_proxy::{Answer, AnswerGate, ProxyError};
+use tidepool_model_proxy::{Answer, AnswerGate, Peer, ProxyError};
 use tidepool_proto::ErrorKind;
 use tidepool_scheduler_core::engine::ModelLatencies;
 use tokio::sync::OwnedRwLockReadGuard;
@@ -31,7 +30,7 @@ pub(crate) struct Gate {
     pub(super) checkpoints: Arc<RequestCheckpoints>,
     pub(super) latencies: Arc<Mutex<ModelLatencies>>,
     /// The agent's end of the connection, if the agent is inside the sandbox.
-    pub(super) peer: Option<SocketAddr>,
+    pub(super) peer: Option<Peer>,
     /// When dropped, tells the commit of the answer that the agent waits no more.
     pub(super) gone: DropGuard,
     /// A turn on a WebSocket has no HTTP request that would count as work.
@@ -150,7 +149,7 @@ impl AnswerGate for Gate {
                 written.await;
             }
             if let Some(peer) = self.peer {
-                wait_until_read(&*instance, peer.port(), mark_stalled).await;
+                wait_until_read(&*instance, peer, mark_stalled).await;
             }
         };
         // An agent may never read its answer. It has it all the same, so nobody else gets it.

@@ -1,12 +1,11 @@
 //! The model proxy calls the [`Keeper`] for each request that ends a turn. The keeper looks for a
 //! journaled answer, and joins the request to a checkpoint.
 
-use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use tidepool_model_proxy::{EndOfTurn, ProxyError, TurnKeeper, TurnRequest};
+use tidepool_model_proxy::{EndOfTurn, Peer, ProxyError, TurnKeeper, TurnRequest};
 use tidepool_proto::ErrorKind;
 use tidepool_scheduler_core::engine::ModelLatencies;
 use tidepool_scheduler_core::journal::Asker;
@@ -44,7 +43,7 @@ impl TurnKeeper for Keeper {
     async fn begin_boundary(
         &self,
         request: &TurnRequest,
-        peer: Option<SocketAddr>,
+        peer: Option<Peer>,
     ) -> Result<EndOfTurn<Gate>, ProxyError> {
         let turn = self.build_turn(request)?;
         let (store, sandbox) = (&turn.instance.host.store, &turn.instance.sandbox);

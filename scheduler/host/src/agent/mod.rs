@@ -1,6 +1,6 @@
 //! Agents whose turns follow their conversation with a model: `docs/design/62-model-proxy.md`.
 //!
-//! A sandbox that was created with an agent's profile has a model proxy. For each request of a
+//! A sandbox with an agent's profile or with model servers has a model proxy. For each request of a
 //! turn, the proxy calls the [`keeper`], which finds the request a [`checkpoint`] and returns a
 //! [`gate`] for the answer. [`turn`] journals the answer, and [`sockets`] sees when the agent has
 //! read it.
@@ -15,7 +15,9 @@ mod turn;
 
 use std::sync::Arc;
 
+use futures::future::OptionFuture;
 use tidepool_basics::tasks;
+use tidepool_e2b::is_gateway_record;
 use tidepool_model_proxy::{ModelProxy, ProxyLimits, ProxySettings};
 use tidepool_scheduler_core::agents::{AgentProfile, PROXY_PORT};
 use tokio_util::task::AbortOnDropHandle;
@@ -31,22 +33,29 @@ use crate::sandbox::proxy::RunningProxy;
 use crate::store::journal::Journal;
 
 impl RunningProxy {
-    /// Starts the proxy of a sandbox. Returns `None` if the sandbox has no agent.
+    /// Starts the proxy of a sandbox. Returns `None` if the sandbox has no agent and no model server.
     pub(crate) async fn start(
         host: &Arc<HostContext>,
         sandbox: &Arc<Sandbox>,
         instance: &Arc<dyn Instance>,
     ) -> Result<Option<Self>> {
-        let Some(agent) = &sandbox.record.agent else {
+        let record = &sandbox.record;
+        if record.agent.is_none() && record.model_at.is_empty() {
             return Ok(None);
-        };
+        }
         // The profile may be one that only another version knows.
-        let side_tasks = AgentProfile::find(agent).map_or(&[][..], |p| &p.side_tasks);
+        let profile = record
+            .agent
+            .as_ref()
+            .and_then(|a| AgentProfile::find(a).ok());
         let settings = ProxySettings {
             upstream: host.models.upstream().clone(),
             services: host.models.list_services(&sandbox.record.model_urls)?,
             check_use: build_use_check(&host.teams, &sandbox.record).await?,
-            side_tasks,
+            side_tasks: profile.map_or(&[], |profile| &profile.side_tasks),
+            // Harnesses poll such sandboxes with commands, and a command waits for streams.
+            holds_answers_whole: !record.model_at.is_empty()
+                || is_gateway_record(&record.annotation),
             limits: ProxyLimits {
                 idle_time: *host.config.models.model_idle_limit,
                 ..ProxyLimits::default()
@@ -63,16 +72,20 @@ impl RunningProxy {
         };
         let proxy = ModelProxy::new(settings, keeper);
         let inside = &find_member(&**instance, None).inside;
-        let serving = match inside.listen(PROXY_PORT).await {
-            Ok(listener) => Some(tasks::spawn(proxy.clone().serve(listener))),
+        // The listener leads to all services of the host, so only a profile opens it.
+        let listening = record.agent.as_ref().map(|_| inside.listen(PROXY_PORT));
+        let serving = match OptionFuture::from(listening).await {
+            None => None,
+            Some(Ok(listener)) => Some(tasks::spawn(proxy.clone().serve(listener))),
             // A process took the port while no daemon ran. That is no reason to end its sandbox.
-            Err(e) => {
+            Some(Err(e)) => {
                 let sandbox = &sandbox.record.name;
                 tracing::error!(%sandbox, error = %e, "cannot start the model proxy");
                 None
             }
         };
         Ok(Some(Self {
+            interceptor: proxy.clone(),
             proxy: Arc::new(move |request| {
                 let proxy = proxy.clone();
                 Box::pin(async move { proxy.answer(request).await })

@@ -17,6 +17,7 @@ use super::responses::{LINES, stream_work};
 use crate::error::{HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
+use crate::operations::first_rules::ensure_filtered;
 use crate::operations::{egress, secrets, transactions};
 use crate::sandbox::Sandbox;
 
@@ -106,7 +107,8 @@ async fn show_egress(
     egress::show_policy(&host, &sandbox).await.map(Json)
 }
 
-/// Replaces the rules of a sandbox, and closes the connections that they forbid.
+/// Replaces the rules of a sandbox, and closes the connections that they forbid. If these are its
+/// first rules, all its connections to the outside end.
 #[utoipa::path(
     post, path = "/v1/sandboxes/{sandbox}/egress", tag = "egress",
     request_body = EgressPolicy, responses((status = 200, body = EgressPolicy)),
@@ -117,7 +119,12 @@ async fn replace_egress(
     Path(name): Path<String>,
     Json(policy): Json<EgressPolicy>,
 ) -> Result<Json<EgressPolicy>> {
-    apply_change(host, actor, name, move |_| Ok(policy.clone())).await
+    let sandbox = host.sandboxes.find(&name)?;
+    let replace = async move {
+        ensure_filtered(&host, &sandbox, &policy).await?;
+        apply_change(host, actor, name, move |_| Ok(policy.clone())).await
+    };
+    tasks::spawn(replace).await?
 }
 
 /// Changes some rules of a sandbox in one step, so that no parallel change is lost.

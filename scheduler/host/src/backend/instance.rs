@@ -40,8 +40,8 @@ pub(crate) trait Instance: Send + Sync {
 
     async fn resume(&self) -> Result<()>;
 
-    /// Returns the place at which all its traffic ends, if it is filtered.
-    async fn find_router(&self) -> Option<Arc<Router>>;
+    /// Returns the place at which all its traffic ends from now on. `None` if it has no network.
+    async fn filter_traffic(&self) -> Result<Option<Arc<Router>>>;
 
     /// Counts the bytes from a listener of the host that a client inside has yet to read.
     async fn count_unread_bytes(&self, listener_port: u16, client_port: u16) -> u64;

@@ -35,7 +35,7 @@ pub(crate) async fn prefetch_sandbox(host: &Host, which: &str, request: &Prefetc
     }
     let (_, stored) = find_newest_checkpoint(host, &sandbox).await?;
     let mut manifest = host
-        .plan_restore(&sandbox.resized_record(), stored, false)?
+        .plan_restore(&sandbox.present_record(), stored, false)?
         .manifest;
     if !request.with_processes {
         // The sandbox still runs, and stays where it is after a refusal.

@@ -113,8 +113,8 @@ impl Instance for ContainerInstance {
         Ok(self.runtime.resume(&self.claim).await?)
     }
 
-    async fn find_router(&self) -> Option<Arc<Router>> {
-        self.runtime.resources().find_router(&self.claim).await
+    async fn filter_traffic(&self) -> Result<Option<Arc<Router>>> {
+        Ok(self.runtime.resources().filter_traffic(&self.claim).await?)
     }
 
     /// The hub of a group keeps the port of a client, unless two services use the same port.

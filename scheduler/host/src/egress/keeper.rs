@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
-use tidepool_egress::{Entry, Keeper, LedgerMark, Secret};
+use tidepool_egress::{Entry, Keeper, LedgerMark, Reach, Secret};
 use tidepool_proto::api::egress::WriteInfo;
 use tidepool_proto::{Epoch, SandboxId};
 use tidepool_runtime::Router;
@@ -41,8 +41,14 @@ impl Keeper for InstanceKeeper {
         self.router.accept().await
     }
 
-    async fn connect(&self, to: SocketAddrV4) -> io::Result<TcpStream> {
-        self.router.connect(to).await
+    async fn connect(&self, to: SocketAddrV4, reach: Reach) -> io::Result<TcpStream> {
+        match self.router.connect(to).await {
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied && reach > Reach::Public => {
+                let may_be_host = reach == Reach::Host;
+                self.router.connect_from_host(to, may_be_host).await
+            }
+            connected => connected,
+        }
     }
 
     async fn count_unread_bytes(&self, server_port: u16, client_port: u16) -> u64 {

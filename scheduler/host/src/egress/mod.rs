@@ -2,6 +2,7 @@
 //! sandbox; see `docs/design/81-egress.md`.
 
 mod keeper;
+pub(crate) mod model_servers;
 pub(crate) mod trust;
 
 use std::sync::Arc;
@@ -9,18 +10,19 @@ use std::sync::atomic::AtomicU64;
 
 use tidepool_basics::tasks;
 use tidepool_egress::{Book, EgressProxy, Rules, Setup, Start, answer_knock, serve};
-use tidepool_proto::Epoch;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::teams::strip_team;
 use tidepool_runtime::{NameAnswer, Router, list_search_domains};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::keeper::InstanceKeeper;
+use self::model_servers::open_model_servers;
 use crate::backend::instance::Instance;
 use crate::context::HostContext;
 use crate::error::{Context, HostError, Result};
 use crate::sandbox::Sandbox;
-use crate::sandbox::proxy::RunningEgress;
+use crate::sandbox::proxy::{RunningEgress, RunningProxy};
+use crate::sandbox::record::LocalRecord;
 
 /// The way in which an instance came to this daemon.
 #[derive(Clone, Copy, Default)]
@@ -36,10 +38,10 @@ impl RunningEgress {
         host: &Arc<HostContext>,
         sandbox: &Arc<Sandbox>,
         instance: &Arc<dyn Instance>,
-        epoch: Epoch,
+        (local, models): (&LocalRecord, Option<&RunningProxy>),
         past: Past<'_>,
     ) -> Result<Option<Self>> {
-        if sandbox.record.egress.is_none() {
+        if !sandbox.settings.is_filtered() {
             return Ok(None);
         }
         let (store, id) = (&host.store, sandbox.id);
@@ -48,7 +50,9 @@ impl RunningEgress {
             store.list_entries(id),
             store.find_transaction(id)
         )?;
-        let (Some(egress), Some(router)) = (record.egress, instance.find_router().await) else {
+        let model_servers = open_model_servers(host, &record).await?;
+        let epoch = local.epoch;
+        let Some((egress, router)) = record.egress.zip(instance.filter_traffic().await?) else {
             return Err(HostError::failed(
                 "the sandbox has rules, but no router that applies them",
             ));
@@ -72,6 +76,8 @@ impl RunningEgress {
                 epoch: shared_epoch.clone(),
             }),
             rules: Rules::parse(&egress.policy).map_err(HostError::invalid)?,
+            model_servers,
+            interceptor: models.map(|models| models.interceptor.clone()),
             transaction: transaction.and_then(|open| open.treatment()),
             book: Book::new(entries, start),
             is_adopted: past.is_adopted,
@@ -92,13 +98,27 @@ impl RunningEgress {
                     .map_or(NameAnswer::Forbidden, NameAnswer::Allowed)
             }
         });
+        let mut late_variables = list_missing_variables(&record.spec.env, &local.spec.env);
+        late_variables.retain(|_| egress.is_late);
         Ok(Some(Self {
+            is_late: egress.is_late,
+            late_variables,
             _serving: AbortOnDropHandle::new(tasks::spawn(serve_router(proxy.clone(), router))),
             later_secrets: egress.later_secrets.into(),
             proxy,
             epoch: shared_epoch,
         }))
     }
+}
+
+/// Lists the variables of a sandbox's record whose names its running init lacks.
+fn list_missing_variables(wanted: &[String], present: &[String]) -> Vec<String> {
+    let is_present = |line: &String| {
+        let name = line.split_inclusive('=').next().unwrap_or_default();
+        present.iter().any(|own| own.starts_with(name))
+    };
+    let missing = wanted.iter().filter(|line| !is_present(line));
+    missing.cloned().collect()
 }
 
 async fn serve_router(proxy: Arc<EgressProxy>, router: Arc<Router>) {

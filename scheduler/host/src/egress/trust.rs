@@ -61,7 +61,10 @@ pub(crate) async fn install_authority(
     sandbox: &Sandbox,
     running: &RunningSandbox,
 ) -> Result<()> {
-    let Some(egress) = &sandbox.record.egress else {
+    if !sandbox.settings.is_filtered() {
+        return Ok(());
+    }
+    let Some(egress) = sandbox.present_record().egress else {
         return Ok(());
     };
     let certificate = &egress.authority.certificate;

@@ -153,8 +153,9 @@ impl Launcher {
             taken.await.map_err(offer_files_only)?;
             running.jobs.mark_dumped();
         }
-        // The parent may have had no rules.
-        if is_new_fork && !running.local.paused {
+        // The parent may have had no rules, and so may the sandbox at this checkpoint.
+        let is_late = running.egress.as_ref().is_some_and(|egress| egress.is_late);
+        if (is_new_fork || is_late) && !running.local.paused {
             install_authority(&self.context, sandbox, &running).await?;
         }
         Ok(running)
@@ -229,7 +230,7 @@ impl Launcher {
     }
 
     fn build_fresh_record(&self, sandbox: &Sandbox, epoch: Epoch) -> LocalRecord {
-        let spec = self.context.build_fresh_spec(&sandbox.resized_record());
+        let spec = self.context.build_fresh_spec(&sandbox.present_record());
         self.build_local_record(sandbox, epoch, sandbox.record.init_nonce, spec)
     }
 
@@ -239,7 +240,7 @@ impl Launcher {
         epoch: Epoch,
         manifest: &Manifest,
     ) -> Result<LocalRecord> {
-        let spec = (self.context).build_restored_spec(&sandbox.resized_record(), manifest)?;
+        let spec = (self.context).build_restored_spec(&sandbox.present_record(), manifest)?;
         Ok(self.build_local_record(sandbox, epoch, manifest.init_nonce, spec))
     }
 
@@ -301,11 +302,13 @@ impl Launcher {
         let instance = started.instance;
         local.pristine = started.pristine;
         let keys = &self.context.store.used_keys;
+        let proxy = RunningProxy::start(&self.context, sandbox, &instance).await?;
+        let parts = (&local, proxy.as_ref());
+        let egress = RunningEgress::start(&self.context, sandbox, &instance, parts, past).await?;
         Ok(RunningSandbox {
             _used_keys: (!past.is_adopted).then(|| keys.track_instance(sandbox.id, local.epoch)),
-            proxy: RunningProxy::start(&self.context, sandbox, &instance).await?,
-            egress: RunningEgress::start(&self.context, sandbox, &instance, local.epoch, past)
-                .await?,
+            proxy,
+            egress,
             _envd_port: open_envd_port(&self.context, sandbox, &*instance).await,
             _idle_checkpoints: begin_idle_checkpoints(&self.context, sandbox),
             _log_keeper: AbortOnDropHandle::new(tasks::spawn(keep_saving_log(

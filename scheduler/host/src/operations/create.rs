@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use tidepool_model_proxy::Services;
+use tidepool_proto::api::egress::EgressPolicy;
 use tidepool_proto::api::teams::TeamSettings;
 use tidepool_proto::api::*;
 use tidepool_proto::ids::valid_label;
@@ -20,6 +21,7 @@ use tidepool_scheduler_core::ignore::IgnoreRules;
 
 use crate::backend::abilities::check_parts;
 use crate::clock::now_ms;
+use crate::egress::model_servers::ModelGrants;
 use crate::error::{HostError, Result, chain};
 use crate::host::Host;
 use crate::models::list_variables;
@@ -76,8 +78,15 @@ pub(crate) async fn create_sandbox(
     let attachments = Attachments::prepare(host, &request, &mut record, own, &report);
     let mut attachments = Box::pin(attachments).await?;
     add_need(host, &mut record)?;
-    if let Some(policy) = request.egress {
-        apply_policy(host, &mut record, policy).await?;
+    let models = ModelGrants::new(host, team.as_ref());
+    models.check_named(&request.name, &request.model_at)?;
+    models.complete_record(&mut record);
+    let for_models = (!record.model_at.is_empty()).then(|| EgressPolicy {
+        allow_others: request.network,
+        ..EgressPolicy::default()
+    });
+    if let Some(policy) = request.egress.or(for_models) {
+        apply_policy(host, &mut record, policy, false).await?;
     }
     let (name, origin) = (record.name.clone(), record.origin.clone());
     let _promise = admit_new(host, &name, &host.describe_new(&name, &[])).await?;
@@ -156,6 +165,8 @@ fn build_record(
         ignore: request.ignore.clone(),
         agent: request.agent.clone(),
         model_urls: request.model_urls.clone(),
+        model_at: request.model_at.clone(),
+        has_default_models: false,
         accept_older: fallback == Fallback::Older,
         accept_files: fallback == Fallback::Files,
         require_processes: request.require_processes,
@@ -335,7 +346,7 @@ fn build_spec(
         disk_bytes: request.disk_bytes,
         cpu_millis: request.cpu_millis,
         network: match (
-            request.network || request.egress.is_some(),
+            request.network || request.egress.is_some() || !request.model_at.is_empty(),
             request.private_networks,
         ) {
             (false, _) => Network::None,

@@ -45,11 +45,12 @@ async fn check_policy(
     Ok(rules)
 }
 
-/// Gives the record of a new sandbox or fork a filtered network.
+/// Gives a record a filtered network. With `has_run`, its processes may be older than the rules.
 pub(crate) async fn apply_policy(
     host: &Host,
     record: &mut SandboxRecord,
     mut policy: EgressPolicy,
+    has_run: bool,
 ) -> Result<()> {
     merge_spellings(&mut policy);
     check_policy(host, &record.name, &policy, record.egress.as_ref()).await?;
@@ -71,17 +72,17 @@ pub(crate) async fn apply_policy(
         record.needs.push(needs::REPEATABLE_WRITES.into());
     }
     record.add_need(needs::EGRESS);
-    let (authority, later_secrets) = match record.egress.take() {
-        Some(inherited) => (inherited.authority, inherited.later_secrets),
-        None => (
-            Authority::generate().map_err(HostError::caused_by)?,
-            Vec::new(),
-        ),
-    };
-    record.egress = Some(EgressRecord {
-        policy,
-        authority,
-        later_secrets,
+    record.egress = Some(match record.egress.take() {
+        Some(inherited) => EgressRecord {
+            policy,
+            ..inherited
+        },
+        None => EgressRecord {
+            policy,
+            authority: Authority::generate().map_err(HostError::caused_by)?,
+            later_secrets: Vec::new(),
+            is_late: has_run,
+        },
     });
     Ok(())
 }
@@ -93,10 +94,12 @@ pub(crate) async fn inherit_policy(
     request: &ForkRequest,
     fork: &mut SandboxRecord,
 ) -> Result<()> {
-    if parent.record.egress.is_some() {
+    if parent.settings.is_filtered() {
         fork.egress = parent.in_store(&host.store).load_record().await?.1.egress;
     }
     let has_network = fork.spec.network != Network::None;
+    let watches_writes = request.writes.is_some_and(|mode| mode != WriteMode::Allow);
+    let needs_filter = watches_writes || !fork.model_at.is_empty();
     let inherited = fork.egress.as_ref().map(|egress| egress.policy.clone());
     let mut policy = match request.egress.clone().or(inherited) {
         Some(_) if !has_network => {
@@ -105,12 +108,10 @@ pub(crate) async fn inherit_policy(
             ));
         }
         Some(policy) => policy,
-        None if has_network && request.writes.is_some_and(|mode| mode != WriteMode::Allow) => {
-            EgressPolicy {
-                allow_others: true,
-                ..EgressPolicy::default()
-            }
-        }
+        None if has_network && needs_filter => EgressPolicy {
+            allow_others: true,
+            ..EgressPolicy::default()
+        },
         None => return Ok(()),
     };
     // The fork has no transaction whose commit could send its writes.
@@ -118,7 +119,7 @@ pub(crate) async fn inherit_policy(
         policy.writes = WriteMode::Reject;
     }
     policy.writes = request.writes.unwrap_or(policy.writes);
-    apply_policy(host, fork, policy).await
+    apply_policy(host, fork, policy, true).await
 }
 
 async fn holds_writes_back(host: &Host, sandbox: &Sandbox) -> Result<bool> {
@@ -147,8 +148,8 @@ pub(crate) async fn inherit_ledger(
 
 pub(crate) fn describe_unfiltered(sandbox: &Sandbox) -> HostError {
     HostError::conflict(format!(
-        "{} was created without rules, and cannot get any; create it with --allow or --writes, or \
-         fork it with --writes once",
+        "{} was created without rules; create it with --allow or --writes, or fork it with \
+         --writes once",
         sandbox.record.name
     ))
 }
@@ -226,7 +227,7 @@ pub(crate) async fn change_policy(
 pub(crate) async fn list_entries(host: &Host, sandbox: &Sandbox) -> Result<Vec<Entry>> {
     match sandbox.egress() {
         Some(proxy) => Ok(proxy.ledger.list_entries()),
-        None if sandbox.record.egress.is_some() => {
+        None if sandbox.settings.is_filtered() => {
             Ok(load_book(host, sandbox).await?.list_entries())
         }
         None => Ok(Vec::new()),
@@ -250,7 +251,7 @@ async fn load_book(host: &Host, sandbox: &Sandbox) -> Result<Book> {
 pub(crate) async fn add_waiting_writes(host: &Host, info: &mut SandboxInfo) {
     if info.state == SandboxState::Dead
         && let Some(sandbox) = host.sandboxes.get(info.id)
-        && sandbox.record.egress.is_some()
+        && sandbox.settings.is_filtered()
     {
         match load_book(host, &sandbox).await {
             Ok(book) => {
@@ -275,12 +276,12 @@ pub(crate) async fn resolve_writes(
     sandbox: &Sandbox,
     request: &ResolveWrites,
 ) -> Result<Vec<WriteInfo>> {
-    let proxy = sandbox
-        .egress()
-        .ok_or_else(|| match sandbox.record.egress {
-            Some(_) => sandbox.describe_absence(),
-            None => describe_unfiltered(sandbox),
-        })?;
+    let proxy = sandbox.egress().ok_or_else(|| {
+        if sandbox.settings.is_filtered() {
+            return sandbox.describe_absence();
+        }
+        describe_unfiltered(sandbox)
+    })?;
     let (mut entries, numbers) = (proxy.ledger.list_entries(), &request.numbers);
     entries.retain(|e| e.may_have_left() && !proxy.ledger.is_open(e.info.number));
     if let Some(number) = numbers

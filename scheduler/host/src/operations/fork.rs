@@ -16,6 +16,7 @@ use tidepool_store_client::Commit;
 use crate::backend::Staged;
 use crate::backend::abilities::check_parts;
 use crate::clock::now_ms;
+use crate::egress::model_servers::ModelGrants;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::ready::entry::Claim;
@@ -257,6 +258,7 @@ async fn prepare_fork(
     check_parts(&record.name, &record.spec, volumes)?;
     join_team(&mut record, team);
     add_need(host, &mut record)?;
+    ModelGrants::new(host, team).complete_record(&mut record);
     inherit_policy(host, parent, request, &mut record).await?;
     Ok((plan, record))
 }
@@ -291,7 +293,7 @@ fn plan_fork(
         ));
     }
     // Files need no accelerator.
-    let mut source = parent.resized_record();
+    let mut source = parent.present_record();
     if request.files_only && request.isolation.is_some() {
         source.needs.retain(|need| !needs::is_of_vms(need));
     }
@@ -345,6 +347,8 @@ fn build_record(
         ignore: parent.record.ignore.clone(),
         agent: parent.record.agent.clone(),
         model_urls: parent.record.model_urls.clone(),
+        model_at: parent.record.model_at.clone(),
+        has_default_models: parent.record.has_default_models,
         accept_older: parent.record.accept_older,
         accept_files: parent.record.accept_files,
         require_processes: parent.record.require_processes,
@@ -363,7 +367,7 @@ fn build_record(
         lifetime: None,
         has_expired: false,
         labels: parent.record.labels.clone(),
-        needs: parent.resized_record().needs,
+        needs: parent.present_record().needs,
         volumes: parent.record.list_volumes_of_fork(),
         egress: None,
         // Other fields may tell of the parent's own state.

@@ -14,6 +14,7 @@ pub(crate) mod eviction;
 pub(crate) mod exec;
 pub(crate) mod fallback;
 pub(crate) mod files;
+pub(crate) mod first_rules;
 pub(crate) mod fork;
 pub(crate) mod give_up;
 pub(crate) mod groups;

@@ -40,7 +40,7 @@ pub(crate) async fn keep_ready(
     if request.rollback == Some(true) {
         let mut state = sandbox.lock_turn_state().await;
         sandbox.running_here(&mut state)?;
-        let record = sandbox.resized_record();
+        let record = sandbox.present_record();
         let plan = host.plan_restore(&record, manifest.clone(), false)?;
         let order = Order::new(host, of_rollback, &record, &plan.manifest)?;
         stocks.push(host.ready.set_stock(&order, &sandbox, 1, time));

@@ -32,7 +32,7 @@ pub(crate) fn plan_limits(
     }
     Ability::Resize.require(&sandbox.record.name, &sandbox.record.spec)?;
     check_cpu_shares(&sandbox.record.spec, request.cpu_millis)?;
-    let mut spec = sandbox.resized_record().spec;
+    let mut spec = sandbox.present_record().spec;
     let old = read_limits(&host.limits.complete(spec.clone(), 0));
     let new = SandboxLimits {
         memory_bytes: request.memory_bytes.or(spec.memory_bytes),

@@ -1,5 +1,6 @@
 //! An operator's changes of teams and tokens. Each returns only when it holds on all hosts.
 
+use tidepool_egress::check_model_servers;
 use tidepool_proto::api::teams::{SetTeam, TeamInfo, TeamSettings, TeamUsage, TokenInfo};
 use tidepool_proto::teams::{MAX_TEAM_BYTES, find_team, is_team_name};
 use tidepool_scheduler_core::quotas::{MAX_REQUESTS_PER_MINUTE, MAX_RESERVATIONS};
@@ -48,6 +49,7 @@ fn check_settings(settings: &TeamSettings) -> Result<(), String> {
             ));
         }
     }
+    check_model_servers(&settings.model_at)?;
     for mount in &settings.mounts {
         let path = mount.strip_suffix(":ro").unwrap_or(mount);
         if !path.starts_with('/') || path.contains(':') || path.len() > MAX_PATH_BYTES {

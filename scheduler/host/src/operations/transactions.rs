@@ -43,7 +43,7 @@ pub(crate) async fn begin_transaction(
     request: BeginTransaction,
 ) -> Result<TransactionInfo> {
     let (record, key) = (&sandbox.record, checked_key(request.key, "transaction")?);
-    if record.egress.is_none()
+    if !sandbox.settings.is_filtered()
         && record.spec.network != Network::None
         && request.writes != TransactionWrites::Allow
     {
@@ -94,7 +94,7 @@ pub(crate) async fn commit_transaction(host: &Host, sandbox: &Sandbox) -> Result
         return Err(describe_conflict(sandbox, &transaction));
     }
     let has_queue =
-        transaction.info.writes == TransactionWrites::Defer && sandbox.record.egress.is_some();
+        transaction.info.writes == TransactionWrites::Defer && sandbox.settings.is_filtered();
     if has_queue && transaction.info.state != Committed {
         advance(host, sandbox, &mut transaction, Committing).await?;
         // A restore drops the deferred writes that its checkpoint has not seen.

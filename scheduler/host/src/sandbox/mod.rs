@@ -183,7 +183,7 @@ pub struct RunningSandbox {
     pub(crate) jobs: OpenJobs,
     /// Init has been frozen since this daemon has it, so `jobs` are those of the checkpoint.
     pub(crate) are_jobs_unlisted: bool,
-    /// None for a sandbox without an agent.
+    /// None for a sandbox without an agent and without model servers.
     pub(crate) proxy: Option<RunningProxy>,
     /// None for a sandbox that is not filtered.
     pub(crate) egress: Option<RunningEgress>,
@@ -306,7 +306,7 @@ impl Sandbox {
         let spec = &self.record.spec;
         let mut needs = self.record.needs.clone();
         if spec.group.is_some() && self.settings.limits() != read_limits(spec) {
-            needs = self.resized_record().needs;
+            needs = self.present_record().needs;
         }
         let asked = (self.record.skip_untouched_servers).then_some(Ability::UntouchedServers);
         let warning = asked.and_then(|own| own.find_warning(strip_team(&self.record.name), spec));
@@ -350,6 +350,7 @@ impl Sandbox {
             not_covered,
             ignore: self.ignore.clone(),
             agent: self.record.agent.clone(),
+            model_at: self.record.model_at.clone(),
             needs,
             warnings: Vec::from_iter(warning),
             volumes: self.record.volumes.clone(),
@@ -468,9 +469,10 @@ impl Sandbox {
         self.settings.learn_record(version, record);
     }
 
-    /// Returns its record with its present limits.
-    pub(crate) fn resized_record(&self) -> SandboxRecord {
+    /// Returns its record with its present limits, and as filtered if it has got rules.
+    pub(crate) fn present_record(&self) -> SandboxRecord {
         let mut record = self.record.clone();
+        self.settings.add_late_rules(&mut record);
         record.resize(self.settings.limits());
         record
     }

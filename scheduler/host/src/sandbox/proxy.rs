@@ -7,7 +7,7 @@ use axum::http::{Request, Response};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tidepool_egress::{EgressProxy, name_placeholder};
-use tidepool_model_proxy::{Body, ProxyError};
+use tidepool_model_proxy::{Body, Interceptor, ProxyError};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::Result;
@@ -19,8 +19,9 @@ pub(crate) type Proxy = Arc<dyn Fn(Request<Body>) -> ProxyAnswer + Send + Sync>;
 
 pub(crate) struct RunningProxy {
     pub(crate) proxy: Proxy,
+    pub(crate) interceptor: Arc<dyn Interceptor>,
     pub(crate) journal: Arc<Journal>,
-    /// Serves agents inside the sandbox until it is dropped. `None` if listening there failed.
+    /// Serves agents inside the sandbox until it is dropped. `None` without a listener there.
     pub(crate) _serving: Option<AbortOnDropHandle<()>>,
 }
 
@@ -28,6 +29,10 @@ pub(crate) struct RunningEgress {
     pub(crate) proxy: Arc<EgressProxy>,
     /// The epoch under which the proxy commits.
     pub(crate) epoch: Arc<AtomicU64>,
+    /// As in the sandbox's record.
+    pub(crate) is_late: bool,
+    /// The variables of its first rules, if its init began without them.
+    pub(crate) late_variables: Vec<String>,
     /// As in the sandbox's record.
     pub(crate) later_secrets: Mutex<Vec<String>>,
     pub(crate) _serving: AbortOnDropHandle<()>,
@@ -37,6 +42,10 @@ impl RunningEgress {
     /// Lists the variables that a command gets beyond those of the sandbox's specification.
     pub(crate) fn list_variables(&self) -> Vec<Vec<u8>> {
         let define = |name: &String| format!("{name}={}", name_placeholder(name)).into_bytes();
-        self.later_secrets.lock().iter().map(define).collect()
+        let first = self
+            .late_variables
+            .iter()
+            .map(|line| line.clone().into_bytes());
+        (first.chain(self.later_secrets.lock().iter().map(define))).collect()
     }
 }

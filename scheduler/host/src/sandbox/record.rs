@@ -49,6 +49,12 @@ pub struct SandboxRecord {
     /// URLs of model services, by their name.
     #[serde(default)]
     pub model_urls: BTreeMap<String, String>,
+    /// The servers whose steps end its turns. They never change.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub model_at: Vec<String>,
+    /// Those servers are the default of its team or its host. A fork takes the present default.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_default_models: bool,
     /// An older checkpoint may be restored if no host can restore the newest.
     #[serde(default)]
     pub accept_older: bool,
@@ -102,7 +108,7 @@ pub struct SandboxRecord {
     /// Features that each of its hosts must have. They never change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<String>,
-    /// Set if its traffic is filtered. The policy is current only in the store.
+    /// Set if its traffic is filtered. It is current only in the store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<EgressRecord>,
     /// Its volumes and mounted images. They never change.
@@ -121,6 +127,9 @@ pub struct EgressRecord {
     /// The secrets that it got after its creation, oldest first. Commands get their placeholders.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub later_secrets: Vec<String>,
+    /// The sandbox or its parent has run without rules, so its init may lack their variables.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_late: bool,
 }
 
 /// A user's pause of a sandbox.
@@ -176,6 +185,14 @@ impl SandboxRecord {
         if !self.needs.iter().any(|own| own == need) {
             self.needs.push(need.into());
         }
+    }
+
+    /// Takes over the rules of another version of this record, with all that they need.
+    pub(crate) fn take_rules_of(&mut self, filtered: &Self) {
+        self.egress.clone_from(&filtered.egress);
+        self.spec.env.clone_from(&filtered.spec.env);
+        self.spec.filtered = true;
+        filtered.needs.iter().for_each(|need| self.add_need(need));
     }
 
     pub(crate) fn iter_written_volumes(&self) -> impl Iterator<Item = &AttachedVolume> {

@@ -15,6 +15,7 @@ use crate::sandbox::record::SandboxRecord;
 pub(crate) struct Settings {
     /// The labels of its creation.
     first_labels: Labels,
+    began_filtered: bool,
     known: Mutex<Known>,
 }
 
@@ -23,6 +24,8 @@ struct Known {
     lifetime: (u64, Option<Lifetime>),
     /// They are as new as `lifetime`.
     limits: SandboxLimits,
+    /// The record, if it has got its first rules since this host learned of the sandbox.
+    filtered: Option<Box<SandboxRecord>>,
     retention_labels: (u64, Labels),
     /// The time at which a counter last rose.
     advanced_at: Option<Instant>,
@@ -33,11 +36,13 @@ impl Settings {
         let known = Known {
             lifetime: (0, record.lifetime),
             limits: read_limits(&record.spec),
+            filtered: None,
             retention_labels: (0, Labels::new()),
             advanced_at: None,
         };
         Self {
             first_labels: record.labels.clone(),
+            began_filtered: record.egress.is_some(),
             known: known.into(),
         }
     }
@@ -65,6 +70,8 @@ impl Settings {
         if known.lifetime.0 <= version {
             known.lifetime = (version, record.lifetime);
             known.limits = read_limits(&record.spec);
+            let has_new_rules = record.egress.is_some() && !self.began_filtered;
+            known.filtered = has_new_rules.then(|| record.clone().into());
         }
     }
 
@@ -90,6 +97,17 @@ impl Settings {
     /// Returns the limits of its next start. `Sandbox::record` may have those from before a resize.
     pub(crate) fn limits(&self) -> SandboxLimits {
         self.known.lock().limits
+    }
+
+    pub(crate) fn is_filtered(&self) -> bool {
+        self.began_filtered || self.known.lock().filtered.is_some()
+    }
+
+    /// Gives a record the first rules that the sandbox has got since, with all that they need.
+    pub(super) fn add_late_rules(&self, record: &mut SandboxRecord) {
+        if let Some(filtered) = &self.known.lock().filtered {
+            record.take_rules_of(filtered);
+        }
     }
 
     pub(crate) fn retention_labels(&self) -> Labels {

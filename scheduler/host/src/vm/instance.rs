@@ -87,8 +87,8 @@ impl Instance for MicroVm {
         self.guest.set_paused(false).await
     }
 
-    async fn find_router(&self) -> Option<Arc<Router>> {
-        self.resources.find_router(&self.name).await
+    async fn filter_traffic(&self) -> Result<Option<Arc<Router>>> {
+        Ok(self.resources.filter_traffic(&self.name).await?)
     }
 
     async fn count_unread_bytes(&self, listener_port: u16, client_port: u16) -> u64 {

@@ -3,7 +3,7 @@
 
 use super::gate::Gate;
 use super::netns;
-use super::rules::FILTER_PORT;
+use super::rules::{FILTER_PORT, list_unreachable};
 use crate::error::{Context, Result, blocking};
 use crate::link_range::GATEWAY;
 use ipnet::Ipv4Net;
@@ -31,6 +31,7 @@ pub struct Router {
     listener: TcpListener,
     gate: Gate,
     closed: Mutex<Vec<Ipv4Net>>,
+    host_addresses: Mutex<Vec<Ipv4Net>>,
     name_filter: Mutex<Option<Arc<NameFilter>>>,
 }
 
@@ -53,12 +54,14 @@ impl Router {
             listener: listen().context(|| "cannot listen in a sandbox's router".into())?,
             gate,
             closed: Mutex::new(vec![Ipv4Net::default()]),
+            host_addresses: Mutex::new(vec![Ipv4Net::default()]),
             name_filter: Mutex::default(),
         })
     }
 
-    pub(super) fn set_closed(&self, closed: Vec<Ipv4Net>) {
+    pub(super) fn set_closed(&self, closed: Vec<Ipv4Net>, host_addresses: Vec<Ipv4Net>) {
         *self.closed.lock() = closed;
+        *self.host_addresses.lock() = host_addresses;
     }
 
     /// Returns `None` while the host has set no filter.
@@ -98,6 +101,23 @@ impl Router {
         }
         let socket = create_socket(self.path.clone()).await;
         let socket = socket.map_err(io::Error::other)?;
+        socket.set_keepalive(true)?;
+        socket.connect(to.into()).await
+    }
+
+    /// Connects from the host's own network, which reaches private addresses. A link-local address
+    /// is `PermissionDenied`, and so is an address of the host unless `may_be_host`.
+    pub async fn connect_from_host(
+        &self,
+        to: SocketAddrV4,
+        may_be_host: bool,
+    ) -> io::Result<TcpStream> {
+        let has_address = |net: &Ipv4Net| net.contains(to.ip());
+        let is_host = self.host_addresses.lock().iter().any(has_address);
+        if list_unreachable().iter().any(has_address) || is_host && !may_be_host {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        let socket = TcpSocket::new_v4()?;
         socket.set_keepalive(true)?;
         socket.connect(to.into()).await
     }

@@ -16,6 +16,9 @@ const DNS: &str = "meta l4proto { tcp, udp } th dport 53";
 const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
 /// The port in its router at which all TCP of a filtered sandbox arrives.
 pub(super) const FILTER_PORT: u16 = 7424;
+/// Ends the connections that a sandbox had before it was filtered. Otherwise their clients hang.
+pub(super) const RESET_OLD_CONNECTIONS: &str =
+    r#"add rule ip tidepool through iifname "inner" meta l4proto tcp reject with tcp reset"#;
 /// The sets in the host's table: all links of a daemon, and those that may reach private networks.
 pub(super) const ALL_LINKS: &str = "links";
 pub(super) const PRIVATE_LINKS: &str = "private_links";
@@ -23,7 +26,7 @@ pub(super) const PRIVATE_LINKS: &str = "private_links";
 /// The facts about the host on which the rules of its routers depend.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct HostFacts {
-    addresses: Vec<Ipv4Net>,
+    pub(super) addresses: Vec<Ipv4Net>,
     name_servers: Vec<Ipv4Addr>,
     private_ranges: Vec<Ipv4Net>,
 }
@@ -55,9 +58,16 @@ fn build_removal(table: &str) -> String {
     format!("add table ip {table}\ndelete table ip {table}\n")
 }
 
+fn to_net(&(first, prefix): &Ipv4Range) -> Ipv4Net {
+    Ipv4Net::new_assert(first, prefix as u8)
+}
+
+pub(super) fn list_unreachable() -> Vec<Ipv4Net> {
+    UNREACHABLE.iter().map(to_net).collect()
+}
+
 fn list_forbidden(network: Network, host: &HostFacts) -> Vec<Ipv4Net> {
-    let to_net = |&(first, prefix): &Ipv4Range| Ipv4Net::new_assert(first, prefix as u8);
-    let mut ranges = Vec::from_iter(UNREACHABLE.iter().map(to_net));
+    let mut ranges = list_unreachable();
     if network != Network::PrivateNat {
         ranges.extend(PRIVATE_NETWORKS.iter().map(to_net));
         ranges.extend(&host.private_ranges);

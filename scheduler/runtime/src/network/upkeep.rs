@@ -9,8 +9,9 @@ use super::firewall::{NetworkProblem, find_problems, iptables};
 use super::host_routes::{HostRoutes, list_sandbox_links};
 use super::host_table::HostTable;
 use super::nat::{CLAIMS_DIR, Route};
-use super::resolver::Resolver;
+use super::resolver::{Filter, Resolver};
 use super::router::Router;
+use super::rules::RESET_OLD_CONNECTIONS;
 use super::rules::{HostFacts, build_filter_rules, build_router_rules, list_closed};
 use super::{forwarding, resolv_conf};
 use crate::config::{Network, RuntimeConfig, SandboxName};
@@ -51,7 +52,7 @@ struct ServedRoute {
     facts: Option<HostFacts>,
     resolver: Option<Resolver>,
     is_filtered: bool,
-    router: Option<Arc<Router>>,
+    router: Filter,
 }
 
 impl ServedRoute {
@@ -61,20 +62,22 @@ impl ServedRoute {
             facts: None,
             resolver: None,
             is_filtered: record.filtered,
-            router: None,
+            router: Filter::default(),
         }
     }
 
     /// Supplies the router's rules and the resolver, where they are missing or outdated.
     async fn complete(&mut self, facts: &HostFacts) -> Result<()> {
-        if self.is_filtered && self.router.is_none() {
-            self.router = Some(Router::open(self.route.router_path.clone()).await?.into());
+        if self.is_filtered && self.router.get().is_none() {
+            let router = Router::open(self.route.router_path.clone()).await?;
+            let _ = self.router.set(router.into());
+            self.facts = None;
         }
         if self.facts.as_ref() != Some(facts) {
-            let rules = match &self.router {
+            let rules = match self.router.get() {
                 Some(router) => {
                     let closed = list_closed(self.route.network, facts);
-                    router.set_closed(closed.clone());
+                    router.set_closed(closed.clone(), facts.addresses.clone());
                     build_filter_rules(&closed)
                 }
                 None => build_router_rules(self.route.network, facts),
@@ -156,9 +159,26 @@ impl Networks {
         forwarding::disable_if_unused(Path::new(CLAIMS_DIR))
     }
 
-    pub(crate) async fn find_router(&self, name: &SandboxName) -> Option<Arc<Router>> {
-        let served = self.routes.lock().get(name).cloned()?;
-        served.lock().await.as_ref()?.router.clone()
+    /// Returns the router of a sandbox, whose traffic is filtered from now on. Returns `None` for a
+    /// sandbox without a network.
+    pub(crate) async fn filter_traffic(&self, name: &SandboxName) -> Result<Option<Arc<Router>>> {
+        let Some(shared) = self.routes.lock().get(name).cloned() else {
+            return Ok(None);
+        };
+        let mut served = shared.lock().await;
+        let Some(served) = served.as_mut() else {
+            return Ok(None);
+        };
+        if served.router.get().is_none() || served.facts.is_none() {
+            served.is_filtered = true;
+            let host = self.read_routes(LONGEST_PAUSE).await?;
+            served.complete(&self.gather_facts(&host)).await?;
+            // The kernel may lack the module for this rule.
+            if let Err(error) = served.route.set_router_rules(RESET_OLD_CONNECTIONS).await {
+                tracing::debug!(%error, "cannot reset the connections of a sandbox");
+            }
+        }
+        Ok(served.router.get().cloned())
     }
 
     pub(crate) fn list_problems(&self) -> Vec<NetworkProblem> {

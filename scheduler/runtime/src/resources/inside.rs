@@ -13,9 +13,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 impl Resources {
-    /// Returns the router of a sandbox whose traffic is filtered.
-    pub async fn find_router(&self, name: &SandboxName) -> Option<Arc<Router>> {
-        self.networks.find_router(name).await
+    /// Returns the router of a sandbox, whose traffic is filtered from now on. Returns `None` for a
+    /// sandbox without a network.
+    pub async fn filter_traffic(&self, name: &SandboxName) -> Result<Option<Arc<Router>>> {
+        let mut record = self.records.get(name)?;
+        if !std::mem::replace(&mut record.filtered, true) {
+            self.records.save(&record)?;
+        }
+        self.networks.filter_traffic(name).await
     }
 
     /// Listens on the loopback of a sandbox's network, for services that the host offers it.

@@ -83,8 +83,8 @@ impl Instance for MemoryInstance {
         Ok(())
     }
 
-    async fn find_router(&self) -> Option<Arc<Router>> {
-        None
+    async fn filter_traffic(&self) -> Result<Option<Arc<Router>>> {
+        Ok(None)
     }
 
     async fn count_unread_bytes(&self, _: u16, _: u16) -> u64 {

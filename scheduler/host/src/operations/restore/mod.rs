@@ -234,7 +234,7 @@ impl<'a> Restore<'a> {
             Some(which) => host.store.resolve_checkpoint(sandbox.id, which).await?,
             None => find_newest_checkpoint(host, sandbox).await?,
         };
-        let record = sandbox.resized_record();
+        let record = sandbox.present_record();
         let mut target = Target {
             checkpoint,
             plan: host.plan_restore(&record, stored.clone(), request.files_only)?,

@@ -73,7 +73,7 @@ impl Restore<'_> {
             checkpoint: target.checkpoint,
             purpose: Purpose::Rollback,
         };
-        let record = self.sandbox.resized_record();
+        let record = self.sandbox.present_record();
         let order = Order::new(self.host, source, &record, &target.plan.manifest).ok();
         let is_plain = !target.is_newest && !target.verify;
         order.filter(|_| is_plain && read_limits(&record.spec) == target.limits)

@@ -15,7 +15,7 @@ use crate::error::{Context, Result, blocking};
 use crate::link_range::GATEWAY;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tidepool_basics::tasks;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -31,8 +31,8 @@ const BURST: usize = 20;
 const PAUSE: Duration = Duration::from_millis(10);
 const IDLE_TIME: Duration = Duration::from_secs(10);
 
-/// Judges the names of a filtered sandbox.
-type Filter = Option<Arc<Router>>;
+/// Judges the names of a sandbox once it is filtered.
+pub(super) type Filter = Arc<OnceLock<Arc<Router>>>;
 
 /// Serves until it is dropped.
 pub(super) struct Resolver {
@@ -72,7 +72,7 @@ async fn respond(message: Vec<u8>, transport: Transport, filter: Filter) -> Opti
     if !query.is_lookup() {
         return Some(query.build_failure(REFUSED));
     }
-    if let Some(router) = filter {
+    if let Some(router) = filter.get() {
         let Some(name) = query.read_name() else {
             return Some(query.build_failure(NO_SUCH_NAME));
         };

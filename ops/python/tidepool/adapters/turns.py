@@ -1,0 +1,40 @@
+"""The options that all adapters share: when turns end, and when their results return."""
+
+import os
+from typing import Annotated, Any, Literal
+
+from pydantic import BeforeValidator, TypeAdapter
+
+from ..records import Json
+
+
+def split_servers(servers: Any) -> Any:
+    """A command line or a variable has the servers in one text, with commas."""
+    if isinstance(servers, str):
+        return [server.strip() for server in servers.split(",") if server.strip()]
+    return servers
+
+
+Durability = Literal["committed", "journaled"]
+ModelServers = Annotated[tuple[str, ...], BeforeValidator(split_servers)]
+# Each is an argument of `AsyncClient.create`.
+TURN_OPTIONS: dict[str, Any] = {
+    "skip_untouched_servers": bool,
+    "durability": Durability,
+    "agent": str,
+    "model_at": ModelServers,
+}
+
+
+def select_turn_options(options: object) -> Json:
+    return {name: getattr(options, name) for name in TURN_OPTIONS}
+
+
+def read_turn_options() -> Json:
+    """Reads the options that are set in variables such as TIDEPOOL_DURABILITY."""
+    options = {}
+    for name, kind in TURN_OPTIONS.items():
+        variable = f"TIDEPOOL_{name.upper()}"
+        if text := os.getenv(variable):
+            options[name] = TypeAdapter(kind, config={"title": variable}).validate_python(text)
+    return options

@@ -95,6 +95,25 @@ fn checkpoint_bench_times_dumps_and_restores() {
 
 #[test]
 #[ignore = "takes minutes: ops/test --long"]
+fn crab_bench_recovers_every_task_and_keeps_the_modes_of_turns() {
+    let build = |name| {
+        let mut bench = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/bench"));
+        bench.args([name, "--quick", "--binaries"]);
+        bench.arg(program("tidepool-host").with_file_name(""));
+        bench
+    };
+    let report = run_command(
+        build("crab"),
+        "--densities=2",
+        "crash_time_ratio sent_ratio",
+    );
+    assert_eq!(report["correct_share"], 1.0);
+    let figures = "answers exposed_ms_p99 sent_ratio_no_dedup correct";
+    run_command(build("turns"), "density --active=2 --idle=1", figures);
+}
+
+#[test]
+#[ignore = "takes minutes: ops/test --long"]
 fn egress_bench_doubles_a_write_only_without_the_ledger() {
     let mut bench = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/bench"));
     bench.args(["egress", "--binaries"]);

@@ -16,8 +16,6 @@ use crate::{TestHost, run_command};
 pub const API_KEY: &str = "sk-not-to-be-stored";
 /// Starts the agent `other`, or lets it go on from its history.
 pub const PLAIN_COMMAND: &str = r#"exec python3 -c "$PLAIN_AGENT""#;
-/// The file with the history of the agent `other`.
-pub const PLAIN_HISTORY: &str = "/root/history.json";
 
 const OPENCODE_CONFIG: &str = r#"OPENCODE_CONFIG_CONTENT={
     "model": "scripted/scripted", "permission": "allow",

@@ -1,13 +1,10 @@
-//! `tidepool-turns-bench`: the cost of checkpoints for agents inside sandboxes, and their benefit.
+//! `tidepool-turns-bench`: the cost of checkpoints for agents inside sandboxes.
 //!
-//! [`overhead`], [`recovery`] and [`density`] each make [`run`]s of agents on a real daemon.
-//! [`parallel`] times a sampler. [`simulation`] runs the engine's queue alone. The results are in
-//! `docs/benchmarks.md`.
+//! [`overhead`] makes [`run`]s of agents on a real daemon. [`parallel`] times a sampler.
+//! [`simulation`] runs the engine's queue alone. The results are in `docs/benchmarks.md`.
 
-mod density;
 mod overhead;
 mod parallel;
-mod recovery;
 mod run;
 mod simulation;
 
@@ -18,6 +15,7 @@ use tidepool_cluster_tests::signals::stop_on_signals;
 /// Runs the same tasks with and without checkpoints. Needs root, runc and CRIU.
 #[derive(Debug, Parser)]
 #[command(name = "tidepool-turns-bench")]
+#[command(after_help = "For the modes `recovery` and `density`, see `ops/bench crab --help`.")]
 struct Arguments {
     #[command(subcommand)]
     mode: Option<Mode>,
@@ -34,18 +32,6 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Mode {
-    /// Compare four ways to recover, with the same tasks and kills.
-    Recovery {
-        #[arg(long, default_value_t = 10)]
-        tasks: u64,
-    },
-    /// Run many agents at once beside idle sandboxes.
-    Density {
-        #[arg(long, default_value_t = 32)]
-        active: u64,
-        #[arg(long, default_value_t = 128)]
-        idle: u64,
-    },
     /// Time 32 parallel streams of 2 s, with and without the proxy. The default mode does so too.
     Parallel {
         #[arg(long, default_value_t = parallel::PAIRS)]
@@ -60,8 +46,6 @@ fn main() -> anyhow::Result<()> {
     stop_on_signals(&run::STOP)?;
     let result = match arguments.mode {
         None => overhead::measure_overhead(&arguments.agent, arguments.pairs)?,
-        Some(Mode::Recovery { tasks }) => recovery::compare_strategies(tasks)?,
-        Some(Mode::Density { active, idle }) => density::measure_density(active, idle)?,
         Some(Mode::Parallel { pairs }) => parallel::measure_parallel_streams(pairs)?,
         Some(Mode::Simulate) => simulation::compare_policies(),
     };

@@ -11,7 +11,7 @@ use tidepool_cluster_tests::agents::{Task, TestAgent};
 use tidepool_cluster_tests::figures::percentile;
 
 use crate::parallel::{PAIRS, measure_parallel_streams};
-use crate::run::{Outcome, REALISTIC, Run, Strategy};
+use crate::run::{Outcome, REALISTIC, Run};
 
 /// The latency of a fast model.
 const FAST: Duration = Duration::from_millis(200);
@@ -37,21 +37,19 @@ fn measure_pairs(
     let host = &TestHost::new();
     let (mut ratios, mut outcomes) = (Vec::new(), Vec::new());
     for seed in 0..pairs {
-        let run = |strategy| {
+        let run = |has_checkpoints| {
             let (task, latency) = (Task::Server, latency.clone());
             Run {
                 host,
                 agent,
-                strategy,
+                has_checkpoints,
                 task,
                 latency,
                 seed,
             }
-            // `None`: the sandbox is not killed.
-            .run(None)
+            .run()
         };
-        // `ChatOnly` is the run without checkpoints.
-        let (without, with) = (run(Strategy::ChatOnly)?, run(Strategy::Tidepool)?);
+        let (without, with) = (run(false)?, run(true)?);
         ensure!(without.is_correct && with.is_correct, "the task failed");
         eprintln!(
             "latency {latency:?}: {:.2} s without, {:.2} s with",
@@ -68,7 +66,7 @@ fn measure_pairs(
 
 /// Returns quantiles of the exposed delays. Also returns the bytes captured and sent, each as the
 /// median ratio to the bytes of a full checkpoint at every turn.
-pub(crate) fn summarize_costs(outcomes: &[Outcome]) -> Value {
+fn summarize_costs(outcomes: &[Outcome]) -> Value {
     let delays = || outcomes.iter().flat_map(|o| o.exposed_ms.clone());
     let share = |bytes: fn(&Outcome) -> u64| {
         percentile(

@@ -1,19 +1,15 @@
-//! One run of an agent's task, under one strategy of recovery. All modes but the simulation are
-//! made of such runs.
+//! One run of an agent's task, with or without checkpoints.
 
 use std::ops::RangeInclusive;
-use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
+use std::process::{Child, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Error, Result, ensure};
 use serde_json::from_value;
-use tidepool_cluster_tests::agents::{
-    PLAIN_COMMAND, PLAIN_HISTORY, ScriptedModel, Task, TestAgent,
-};
+use tidepool_cluster_tests::agents::{ScriptedModel, Task, TestAgent};
 use tidepool_cluster_tests::output::id_of;
-use tidepool_cluster_tests::{CommandOutput, TestHost, program, wait_until};
+use tidepool_cluster_tests::{CommandOutput, TestHost};
 use tidepool_proto::api::{Activity, TurnInfo};
 use tidepool_scheduler_core::agents::{AgentProfile, PROXY_PORT};
 
@@ -23,29 +19,10 @@ pub(crate) static STOP: AtomicBool = AtomicBool::new(false);
 pub(crate) const REALISTIC: RangeInclusive<Duration> =
     Duration::from_secs(2)..=Duration::from_secs(10);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Strategy {
-    /// No proxy and no checkpoint. After a kill, a fresh sandbox gets the agent's history.
-    ChatOnly,
-    /// Checkpoints of files. After a kill, the agent starts anew from its history.
-    FilesOnly,
-    /// No proxy. The model begins to think only after a checkpoint of files and processes.
-    FullEveryTurn,
-    /// The proxy, and checkpoints of files and processes while the model thinks.
-    Tidepool,
-}
-
-/// The moment of a kill: some time after the request for a step.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Kill {
-    pub(crate) step: usize,
-    pub(crate) delay: Duration,
-}
-
 pub(crate) struct Run<'a> {
     pub(crate) host: &'a TestHost,
     pub(crate) agent: &'a TestAgent,
-    pub(crate) strategy: Strategy,
+    pub(crate) has_checkpoints: bool,
     pub(crate) task: Task,
     pub(crate) latency: RangeInclusive<Duration>,
     /// Chooses the latencies, and names the sandbox.
@@ -67,18 +44,12 @@ pub(crate) struct Outcome {
 }
 
 impl Run<'_> {
-    pub(crate) fn run(&self, kill: Option<Kill>) -> Result<Outcome> {
+    pub(crate) fn run(&self) -> Result<Outcome> {
         ensure!(!STOP.load(Ordering::Relaxed), "interrupted");
         let model = self.start_model();
         let id = self.create_sandbox(&model)?;
-        let mut client = self.start_agent(&id, &model)?;
+        let client = self.start_agent(&id, &model)?;
         let since = Instant::now();
-        if let Some(kill) = kill {
-            wait_until("the agent asks", || model.count_requests(kill.step) > 0);
-            std::thread::sleep(kill.delay);
-            self.kill_and_recover(&id, client)?;
-            client = self.start_agent(&id, &model)?;
-        }
         CommandOutput::wait_for(client).json();
         let outcome = self.read_outcome(&id, since.elapsed());
         self.host.cli(["sandbox", "rm", "--forget", &id]).json();
@@ -89,23 +60,9 @@ impl Run<'_> {
         format!("run-{}", self.seed)
     }
 
-    fn has_proxy(&self) -> bool {
-        matches!(self.strategy, Strategy::FilesOnly | Strategy::Tidepool)
-    }
-
     fn start_model(&self) -> ScriptedModel {
         let mut behavior = self.task.to_behavior(self.latency.clone());
         behavior.seed = self.seed;
-        if self.strategy == Strategy::FullEveryTurn {
-            let (socket, name) = (self.host.socket(), self.sandbox_name());
-            behavior.before_thinking = Some(Arc::new(move || {
-                let mut command = Command::new(program("tidepool"));
-                command.env_remove("TIDEPOOL_HOSTS");
-                command.args(["checkpoint", "create", &name, "--socket"]);
-                // It fails if the kill comes meanwhile.
-                let _ = command.arg(&socket).output();
-            }));
-        }
         ScriptedModel::start(behavior)
     }
 
@@ -117,7 +74,7 @@ impl Run<'_> {
         let mut create = self
             .host
             .command(["sandbox", "create", &self.sandbox_name(), "small"]);
-        if self.has_proxy() {
+        if self.has_checkpoints {
             create
                 .args(["--agent", &self.agent.profile])
                 .args(model.options());
@@ -135,33 +92,15 @@ impl Run<'_> {
 
     fn start_agent(&self, id: &str, model: &ScriptedModel) -> Result<Child> {
         let mut exec = self.host.command(["exec", id]);
-        if !self.has_proxy() {
+        if !self.has_checkpoints {
             // The model itself takes the proxy's port inside the sandbox.
             model.listen_beside(self.host.processes(id)[0], PROXY_PORT);
             exec.arg("--checkpoint-every=never");
-        }
-        if self.strategy == Strategy::FilesOnly {
-            exec.args(["--resume", PLAIN_COMMAND]);
         }
         let mut command = self.agent.command.clone();
         self.find_profile()?.complete_command(&mut command, &[]);
         exec.args(&self.agent.options).arg("--").args(command);
         Ok(exec.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?)
-    }
-
-    fn kill_and_recover(&self, id: &str, client: Child) -> Result<()> {
-        self.host.kill_sandbox(id);
-        drop(CommandOutput::wait_for(client));
-        // `[1..]` drops the leading slash, with which `join` would discard the upper.
-        let history = std::fs::read_to_string(self.host.upper_dir(id).join(&PLAIN_HISTORY[1..]))?;
-        self.host.cli(["restore", "--force", id]).json();
-        if self.strategy == Strategy::ChatOnly {
-            self.host.exec(
-                id,
-                &format!("cat > {PLAIN_HISTORY} <<'END'\n{history}\nEND"),
-            );
-        }
-        Ok(())
     }
 
     fn read_outcome(&self, id: &str, took: Duration) -> Result<Outcome> {
@@ -170,11 +109,9 @@ impl Run<'_> {
         let activity: Activity = from_value(shown["activity"].take())?;
         let delays = activity.exposed_us.iter();
         let mut exposed_ms: Vec<f64> = delays.map(|us| *us as f64 / 1e3).collect();
-        // The last delay is the commit at the agent's exit, not an answer. `ChatOnly` stands for a
-        // run without checkpoints, so its time leaves that delay out.
-        let unwanted_ms = exposed_ms
-            .pop()
-            .filter(|_| self.strategy == Strategy::ChatOnly);
+        // The last delay is the commit at the agent's exit, not an answer. The time of a run
+        // without checkpoints leaves that delay out.
+        let unwanted_ms = exposed_ms.pop().filter(|_| !self.has_checkpoints);
         Ok(Outcome {
             is_correct: Task::read_log(self.host, id) == self.task.expected_log(),
             seconds: took.as_secs_f64() - unwanted_ms.unwrap_or(0.0) / 1e3,

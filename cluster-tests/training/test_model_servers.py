@@ -1,6 +1,5 @@
 """Unchanged agents inside sandboxes ask a trainer at a private address, while hosts die."""
 
-import itertools
 import json
 import os
 import re
@@ -10,6 +9,7 @@ import threading
 import time
 import uuid
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -28,9 +28,15 @@ HARBOR_TASK = Path(__file__).parents[2] / "ops/python/examples/harbor_task"
 
 
 def ask_lasting_host(*words):
+    """Asks again while the store changes its leader."""
     argv = ["tidepool", f"--socket={SOCKETS[0]}", "--json", *words]
     env = {"PATH": os.environ["PATH"]}
-    return json.loads(subprocess.check_output(argv, env=env))
+    while True:
+        done = subprocess.run(argv, env=env, capture_output=True, text=True, check=False)
+        if "cannot reach its cluster" not in done.stderr:
+            assert done.returncode == 0, done.stderr
+            return json.loads(done.stdout)
+        time.sleep(0.2)
 
 
 class Trainer:
@@ -42,6 +48,7 @@ class Trainer:
         """The steps that each sandbox has asked for, but for its first."""
         self.turns = {}
         """The turns of each sandbox, when it last asked for its last step."""
+        self.has_asked, self.last_asker, self.kills = threading.Event(), None, 0
 
     def __call__(self, messages):
         step = count_replies(messages)
@@ -50,6 +57,9 @@ class Trainer:
             self.asked[name].append(step)
             if step == STEPS:
                 self.turns[name] = ask_lasting_host("turn", "list", name, *self.team)
+            else:
+                self.last_asker = name
+                self.has_asked.set()
         time.sleep(THINKING_S)
         if step == STEPS:
             return {"content": "Done."}
@@ -70,30 +80,39 @@ class Trainer:
             assert len(self.asked[name]) - STEPS <= failovers.count(name), self.asked[name]
         repeated = sum(len(steps) - STEPS for steps in self.asked.values())
         hit = len(self.turns.keys() & set(failovers))
-        print(f"{rollouts} rollouts, {hit} with a failover, {repeated} calls sent again")
+        assert hit > 0
+        print(f"{rollouts} rollouts, {self.kills} kills, {hit} failed over, {repeated} calls again")
         return set(failovers)
 
 
 @contextmanager
-def kill_hosts():
-    """Kills the second and the third host in turn. The first host lasts, and has the gateway."""
+def kill_hosts(trainer):
+    """Kills the host of a sandbox that has just asked. The first host only has the gateway."""
     done = threading.Event()
 
     def kill_until_done():
-        for number in itertools.cycle([1, 2]):
-            if done.wait(DEATH_EVERY_S / 2):
-                return
-            inject_fault(f"kill-machine {number}")
+        while not done.is_set():
+            if not trainer.has_asked.wait(0.1):
+                continue
+            shown = ask_lasting_host("sandbox", "show", trainer.last_asker, *trainer.team)
+            inject_fault(f"kill-machine {shown['host'].removeprefix('host-')}")
+            trainer.kills += 1
             done.wait(DEATH_EVERY_S / 2)
             inject_fault("revive-host any")
+            done.wait(DEATH_EVERY_S / 2)
+            trainer.has_asked.clear()
 
-    killer = threading.Thread(target=kill_until_done)
-    killer.start()
+    ask_lasting_host("host", "drain", "host-0")
     try:
-        yield
+        with ThreadPoolExecutor() as pool:
+            killer = pool.submit(kill_until_done)
+            try:
+                yield
+            finally:
+                done.set()
+            killer.result()
     finally:
-        done.set()
-        killer.join()
+        ask_lasting_host("host", "drain", "host-0", "--undo")
 
 
 @pytest.fixture(scope="module")
@@ -119,7 +138,7 @@ def test_harness_of_verifiers_loses_no_step(
     program = Path(os.environ["TIDEPOOL_TEST_VERIFIERS"], "bin/vf-eval")
     # The taskset has an open and a restricted task.
     options = ["-r", str(rollouts // 2), "-c", "4", "--env.agent.harness.id", harness]
-    with serve_model(trainer) as url, kill_hosts():
+    with serve_model(trainer) as url, kill_hosts(trainer):
         config = CONFIG.format(model=MODEL, url=url, image=image, address=TRAINER)
         Path("tidepool.toml").write_text(config.replace("max_concurrent = 1\n", ""))
         subprocess.run([program, "@", "tidepool.toml", "--no-rich", *options], check=True)
@@ -153,7 +172,7 @@ def test_installed_agent_of_harbor_loses_no_step(claude_image, monkeypatch, tmp_
     for option in [f"image={claude_image}", f"model_at={TRAINER}:8201", "agent=claude"]:
         command += ["--ek", option]
     trainer = Trainer()
-    with serve_model(trainer, (TRAINER, 8201)), kill_hosts():
+    with serve_model(trainer, (TRAINER, 8201)), kill_hosts(trainer):
         subprocess.run(command, check=True)
 
     trials = [json.loads(path.read_text()) for path in tmp_path.glob("jobs/*/*/result.json")]

@@ -1,4 +1,5 @@
 import base64
+import json
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -197,3 +198,14 @@ text = s.makefile('rb').read(); print(text[9:12].decode(), text.count(b'*'), b'm
         steps = (read, f"103 {8 * len(MARKER)} False"), (read, "422 0 False")
         expect(create("--secret SHOWN"), *steps)
     host.cli("secret rm SHOWN")
+
+
+def test_each_service_has_the_placeholders_and_a_share_of_the_quota(host, client, tmp_path):
+    services = {"shell": {"image": "root", "mem_limit": "2g"}, "api": {"image": "root"}}
+    (tmp_path / "compose.yaml").write_text(json.dumps({"services": services}))
+    host.cli("team create shop --image root --memory 3GiB")
+    host.cli("secret set KEY --team shop --host api.good.test", stdin="the key")
+    options = f"--compose {tmp_path} --team shop --allow api.good.test --secret KEY"
+    with client.get(host.cli(f"sandbox create group {options}")["id"]) as group:
+        assert host.cli("sandbox show", group.id)["limits"]["memory_bytes"] == 3 << 30
+        assert group.exec("printenv KEY", service="api").text.startswith("tidepool-secret-KEY-")

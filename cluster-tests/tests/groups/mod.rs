@@ -36,7 +36,8 @@ pub(crate) fn create_group(host: &TestHost, name: &str, group: Value) {
 /// Returns a group whose `app` keeps a connection to `db`, which it knows as `store`.
 pub(crate) fn describe_pair() -> Value {
     let program = read_beside("pair.py");
-    let check = json!({"argv": ["bash", "-c", ": </dev/tcp/127.0.0.1/5000"]});
+    let argv = ["bash", "-c", ": </dev/tcp/127.0.0.1/5000"];
+    let check = json!({"argv": argv, "interval_ms": 100, "retries": 900});
     json!({
         "networks": [{"name": "front"}, {"name": "back", "internal": true}],
         "volumes": [{"name": "shared"}],

@@ -23,6 +23,7 @@ services:
     working_dir: /srv
     network_mode: none
     init: true
+x-quick-checks: true
 """
 
 
@@ -31,7 +32,7 @@ services:
   db:
     image: {IMAGE}
     command: sh -c 'echo hidden >/secret; exec sleep 999'
-    healthcheck: {{test: test -s /secret}}
+    healthcheck: {{test: test -s /secret, start_period: 90s, start_interval: 0.1s}}
   agent: {{image: {IMAGE}, x-default: true}}
 networks: {{default: {{internal: true}}}}
 """

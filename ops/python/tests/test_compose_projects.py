@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 from pathlib import Path
 
@@ -34,6 +35,7 @@ services:
     command: sh -c 'mkdir /first && exit 1; mkdir /second; exec sleep 999'
     restart: always
     healthcheck: {{test: test -d /second, retries: 999}}
+x-quick-checks: true
 volumes: {{state: }}
 secrets: {{token: {{environment: WHO}}, key: {{file: link/old}}}}
 """
@@ -77,6 +79,37 @@ def test_command_line_takes_profiles_and_env_files(client: Client, tmp_path: Pat
     with client.get(json.loads(done.stdout)["id"]) as sandbox:
         assert sandbox.exec(CHECK, timeout=60).text == "yes\nwritten\nold\nold\n$ann"
         assert sandbox.exec("printenv WHO", service="extra").text == "$ann\n"
+
+
+LIKE_DOCKER = f"""
+services:
+  proxy:
+    image: {IMAGE}
+    entrypoint: [""]
+    command: sleep 999
+    volumes: [static:/etc/apt]
+    depends_on: {{app: {{condition: service_healthy}}}}
+  app:
+    build: {{context: ., network: none}}
+    entrypoint: []
+    volumes: [static:/code]
+volumes: {{static: }}
+"""
+APP = f"""FROM {IMAGE}
+RUN mkdir /code && touch /code/own
+STOPSIGNAL SIGUSR1
+HEALTHCHECK --start-period=1m --interval=1h --start-interval=100ms CMD true
+ENTRYPOINT ["false"]
+CMD ["sleep", "999"]
+"""
+
+
+def test_services_start_and_stop_as_under_docker(client: Client, tmp_path: Path) -> None:
+    (tmp_path / "compose.yaml").write_text(LIKE_DOCKER)
+    (tmp_path / "Dockerfile").write_text(APP)
+    with client.create(client.read_compose(tmp_path)) as group:
+        assert group.exec("ls /etc/apt").text.split() == ["own"]
+        assert group.stop_service("app").code == 128 + signal.SIGUSR1
 
 
 def test_host_reads_none_of_its_own_files_and_variables(client: Client, tmp_path: Path) -> None:

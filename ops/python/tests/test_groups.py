@@ -14,7 +14,7 @@ services:
   web:
     image: {IMAGE}
     command: python3 -m http.server 8000 --directory /srv
-    healthcheck: {{test: [CMD, bash, -c, ": </dev/tcp/web/8000"]}}
+    healthcheck: {{test: [CMD, bash, -c, ": </dev/tcp/web/8000"], interval: 0.3s, retries: 300}}
 """
 
 

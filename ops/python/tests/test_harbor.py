@@ -26,14 +26,13 @@ def test_example_task_is_rewarded_only_if_solved(client, tmp_path, agent, reward
 @long
 def test_task_with_only_a_dockerfile_is_solved_by_its_oracle(tmp_path):
     task = shutil.copytree(TASK, tmp_path / "built_task")
-    (task / "task.toml").write_text('[environment]\nnetwork_mode = "no-network"\n')
+    (task / "task.toml").write_text('[environment]\nnetwork_mode = "no-network"\ncpus = 0.5\n')
     (task / "environment/Dockerfile").write_text(
         f"FROM {IMAGE}\nRUN useradd -m solver\nUSER solver\nWORKDIR /app\nCOPY question .\n"
-        'ENTRYPOINT ["sh", "-c", "mv question asked; exec \\"$@\\"", "sh"]\n'
+        "HEALTHCHECK --interval=1s --retries=99 CMD test -e asked\n"
+        'ENTRYPOINT ["sh", "-c", "sleep 5; mv question asked; exec \\"$@\\"", "sh"]\n'
     )
-    (task / "solution/solve.sh").write_text(
-        "#!/bin/bash\nuntil [ -e asked ]; do sleep 0.1; done\necho $(($(cat asked))) >answer\n"
-    )
+    (task / "solution/solve.sh").write_text("#!/bin/bash\necho $(($(cat asked))) >answer\n")
     harbor, jobs = Path(os.environ["TIDEPOOL_TEST_HARBOR"], "bin/harbor"), tmp_path / "jobs"
     command = [harbor, "run", "--path", task, "--agent", "oracle", "--jobs-dir", jobs]
     command += ["--env", "tidepool.adapters.harbor:TidepoolEnvironment"]
@@ -51,7 +50,7 @@ services:
   judge:
     image: ${MAIN_IMAGE_NAME}
     command: sh -c 'echo $$((6 * 7)) >/mail/hint; echo $MEMORY >/verdict; exec sleep 999'
-    healthcheck: {test: test -s /verdict}
+    healthcheck: {test: test -s /verdict, interval: 1s, retries: 99}
     volumes: [mail:/mail, '${HOST_VERIFIER_LOGS_PATH}:${ENV_VERIFIER_LOGS_PATH}']
 volumes: {mail: }
 """

@@ -55,6 +55,8 @@ class ImageInfo:
     """Warnings about parts of its source that were left out or changed."""
     health_check: Json | None = field(default=None, hash=False)
     """Its `HEALTHCHECK`, as the API has it."""
+    start_interval_ms: int | None = None
+    """That field of its `HEALTHCHECK`."""
 
 
 OnExpiry = Literal["sleep", "remove"]

@@ -36,9 +36,14 @@ pub struct Group {
     /// Each volume that a service mounts must be listed. At most 64.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<GroupVolume>,
-    /// The creation fails if the services are not ready after so many seconds. Default: 600.
+    /// The creation fails if the services are not ready after so many seconds. Default: 600, and
+    /// the time that the health checks may take.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_timeout_s: Option<u32>,
+    /// A health check runs, and its success counts, from the start of its service on. Such a check
+    /// can meet a server that is only there for the initialisation.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub quick_checks: bool,
 }
 
 /// One container of a group.
@@ -49,7 +54,8 @@ pub struct Service {
     pub name: String,
     /// An unknown image is pulled if its name has a tag, a digest or a `/`.
     pub image: String,
-    /// Replaces the image's entrypoint. With this, the image's command is not used either.
+    /// Replaces the image's entrypoint. With this, the image's command is not used either. But
+    /// `[""]` only removes the image's entrypoint.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub entrypoint: Option<Vec<String>>,
     /// Replaces the image's command. If entrypoint and command are empty, no program starts.
@@ -94,7 +100,7 @@ pub struct Service {
     pub depends_on: Vec<Dependency>,
     #[serde(skip_serializing_if = "Restart::is_never")]
     pub restart: Restart,
-    /// The signal that asks its program to stop. Default: 15.
+    /// The signal that asks its program to stop. Default: that of its image, or 15.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<u8>,
     /// The time between that signal and the kill. Default: 10 s.
@@ -124,8 +130,8 @@ pub struct HealthCheck {
     /// The service is healthy once this ends with 0. A shell command is `["/bin/sh", "-c", TEXT]`.
     /// Default: the command of the image's check. If that is absent too, no check runs.
     pub argv: Vec<String>,
-    /// The time between two checks. Default: 30 s. Further checks run in between, so that the start
-    /// does not wait for long intervals; their failures do not count.
+    /// The time before the first check, and between two checks. Default: 30 s. After the first
+    /// check, further checks run in between; their failures do not count.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub interval_ms: Option<u64>,
     /// A check that takes longer has failed. Default: 30 s.
@@ -137,6 +143,9 @@ pub struct HealthCheck {
     /// Failures do not count for so long after the start of the service. Default: 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_period_ms: Option<u64>,
+    /// The time before the first check, if there is a start period. Default: 5 s.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_interval_ms: Option<u64>,
 }
 
 impl HealthCheck {
@@ -150,6 +159,7 @@ impl HealthCheck {
             timeout_ms: self.timeout_ms.or(base.timeout_ms),
             retries: self.retries.or(base.retries),
             start_period_ms: self.start_period_ms.or(base.start_period_ms),
+            start_interval_ms: self.start_interval_ms.or(base.start_interval_ms),
         })
     }
 }
@@ -228,7 +238,8 @@ pub struct GroupVolume {
     pub name: String,
     /// Its first content: base64 of a tar file without compression, whose owners and modes are
     /// kept. All archives of a group may have 64 MiB. A volume without an archive starts with the
-    /// files that the image of its first service has at the mount's target.
+    /// files that an image has at the mount's target: that of its first service in the order of
+    /// the dependencies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive: Option<String>,
 }

@@ -133,6 +133,9 @@ pub struct ImageConfig {
     /// Its `HEALTHCHECK`. Only a service of a group runs it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health_check: Option<HealthCheck>,
+    /// Its `STOPSIGNAL`, such as `SIGINT`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub stop_signal: String,
 }
 
 /// An image.
@@ -171,6 +174,12 @@ pub struct ImageInfo {
     /// Its `HEALTHCHECK`. Only a service of a group runs it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health_check: Option<HealthCheck>,
+    /// That field of its `HEALTHCHECK`. It stands apart, since release 0.5 would refuse it there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_interval_ms: Option<u64>,
+    /// Its `STOPSIGNAL`, such as `SIGINT`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub stop_signal: String,
     /// Such as `linux/amd64`, if the image tells.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub platform: String,
@@ -206,6 +215,8 @@ impl ImageInfo {
             on_build: Vec::new(),
             labels: BTreeMap::new(),
             health_check: None,
+            start_interval_ms: None,
+            stop_signal: String::new(),
             platform: String::new(),
             digest: String::new(),
             layers: Vec::new(),
@@ -223,12 +234,19 @@ impl ImageInfo {
             shell: self.shell.clone(),
             on_build: self.on_build.clone(),
             labels: self.labels.clone(),
-            health_check: self.health_check.clone(),
+            health_check: self.health_check.clone().map(|check| HealthCheck {
+                start_interval_ms: self.start_interval_ms,
+                ..check
+            }),
+            stop_signal: self.stop_signal.clone(),
         }
     }
 
-    pub fn with_config(self, config: ImageConfig) -> Self {
+    pub fn with_config(self, mut config: ImageConfig) -> Self {
+        let check = config.health_check.as_mut();
         Self {
+            start_interval_ms: check.and_then(|check| check.start_interval_ms.take()),
+            stop_signal: config.stop_signal,
             env: config.env,
             cwd: config.cwd,
             user: config.user,

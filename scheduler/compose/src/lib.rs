@@ -19,6 +19,7 @@ mod value;
 pub use error::ComposeError;
 pub use input::{Input, MAX_FILES, MAX_INPUT_BYTES};
 pub use project::*;
+pub use text::units::find_signal;
 
 /// Reads a project. After [`ComposeError::NeedsFile`], add that file to the input and call again.
 pub fn read_project(input: &Input) -> Result<Project, ComposeError> {

@@ -14,6 +14,8 @@ pub struct Project {
     pub networks: BTreeMap<String, bool>,
     /// The volumes that services mount.
     pub volumes: BTreeMap<String, Content>,
+    /// The value of `x-quick-checks`.
+    pub has_quick_checks: bool,
     /// The keys that have no effect although they have one in Docker, such as `services.a.ports`.
     pub ignored: Vec<String>,
     /// Sentences for the user, also about the ignored keys.
@@ -92,6 +94,7 @@ pub struct HealthCheck {
     pub interval: Option<Duration>,
     pub timeout: Option<Duration>,
     pub start_period: Option<Duration>,
+    pub start_interval: Option<Duration>,
     pub retries: Option<u32>,
 }
 

@@ -129,3 +129,19 @@ fn unknown_profile_and_name_of_a_volume_get_a_warning() {
     assert_eq!(warnings[0], "no service has the profile typo");
     assert!(warnings[1].starts_with("volumes.v.name is no volume of"));
 }
+
+#[test]
+fn keys_that_endanger_nothing_are_accepted_with_a_warning() {
+    let keys = "cap_add: [chown, CAP_SETUID, SYS_PTRACE], extra_hosts: ['h:host-gateway'], \
+                networks: [n], volumes: ['v:/v']";
+    let rest = "networks: {n: {external: true}}\nvolumes: {v: {external: true}}";
+    let project = read_text(&(write_service(keys) + rest)).unwrap();
+    assert_eq!(project.services[0].extra_hosts["h"], "240.0.0.1");
+    assert!(project.warnings[0].contains("leads nowhere"));
+    let ignored = [
+        "networks.n.external",
+        "volumes.v.external",
+        "services.a.cap_add",
+    ];
+    assert_eq!(project.ignored, ignored);
+}

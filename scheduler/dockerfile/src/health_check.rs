@@ -15,11 +15,11 @@ pub(crate) fn take_schedule(flags: &mut Flags) -> Result<HealthCheck> {
         let time = humantime::parse_duration(&text).map_err(faulty)?;
         Ok(u64::try_from(time.as_millis()).ok().filter(|ms| *ms > 0))
     };
-    take_millis("start-interval")?;
     let mut check = HealthCheck {
         interval_ms: take_millis("interval")?,
         timeout_ms: take_millis("timeout")?,
         start_period_ms: take_millis("start-period")?,
+        start_interval_ms: take_millis("start-interval")?,
         ..HealthCheck::default()
     };
     if let Some(text) = flags.take("retries")? {

@@ -43,6 +43,7 @@ pub enum Instruction {
     Copy(CopyText),
     Workdir(String),
     User(String),
+    StopSignal(String),
     Shell(Vec<String>),
     Cmd(Program),
     Entrypoint(Program),
@@ -216,7 +217,11 @@ fn parse_line(line: LogicalLine, escape: char) -> Result<Line> {
             };
             Instruction::HealthCheck(take_schedule(&mut flags)?, program)
         }
-        "EXPOSE" | "MAINTAINER" | "STOPSIGNAL" | "VOLUME" => {
+        "STOPSIGNAL" => {
+            flags.0.clear();
+            Instruction::StopSignal(text.into())
+        }
+        "EXPOSE" | "MAINTAINER" | "VOLUME" => {
             flags.0.clear();
             Instruction::WithoutEffect
         }

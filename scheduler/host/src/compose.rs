@@ -74,6 +74,7 @@ fn convert_project(project: Project) -> Result<ComposeProject> {
             ),
             volumes,
             start_timeout_s: None,
+            quick_checks: project.has_quick_checks,
         },
         copies,
         ignored: project.ignored,
@@ -169,7 +170,7 @@ fn convert_service(service: read::Service) -> Service {
     Service {
         name: service.name,
         image: service.image.unwrap_or_default(),
-        entrypoint: service.entrypoint,
+        entrypoint: convert_entrypoint(service.entrypoint, service.command.is_some()),
         command: service.command,
         env: Vec::from_iter(service.env.iter().map(|(k, v)| format!("{k}={v}"))),
         cwd: service.cwd,
@@ -198,6 +199,15 @@ fn convert_service(service: read::Service) -> Service {
     }
 }
 
+/// Under Docker, `[]` keeps the image's command and `[""]` drops it. The API has it the other way.
+fn convert_entrypoint(entrypoint: Option<Vec<String>>, has_command: bool) -> Option<Vec<String>> {
+    match entrypoint.as_deref() {
+        Some([]) if !has_command => Some(vec![String::new()]),
+        Some([word]) if word.is_empty() => Some(Vec::new()),
+        _ => entrypoint,
+    }
+}
+
 fn convert_health_check(check: read::HealthCheck) -> HealthCheck {
     HealthCheck {
         argv: check.argv,
@@ -205,6 +215,7 @@ fn convert_health_check(check: read::HealthCheck) -> HealthCheck {
         timeout_ms: count_millis(check.timeout),
         retries: check.retries,
         start_period_ms: count_millis(check.start_period),
+        start_interval_ms: count_millis(check.start_interval),
     }
 }
 

@@ -27,6 +27,8 @@ class Healthcheck:
     timeout: float
     start_period: float
     retries: int
+    first_check: float = 0
+    """The age of the service from which a success counts."""
 
 
 @dataclass(frozen=True)
@@ -48,6 +50,7 @@ class Service:
     ignored: list[str]
     image_check: Json | None = None
     """If set, the health check of the image applies, with these changes."""
+    has_quick_checks: bool = False
 
 
 def find_obstacle(project: Project) -> str | None:
@@ -90,6 +93,7 @@ def convert_project(project: Project) -> Service:
         healthcheck=convert_healthcheck(service.get("health_check", {})),
         ignored=ignored + [key for field, key in IGNORED.items() if field in service],
         image_check=service.get("health_check"),
+        has_quick_checks=project.group.get("quick_checks", False),
     )
 
 
@@ -107,12 +111,15 @@ def convert_healthcheck(check: Json) -> Healthcheck | None:
     """Adds Docker's defaults to a `HealthCheck` of the API."""
     if not check.get("argv"):
         return None
+    interval = check.get("interval_ms", 30_000) / 1000
+    start_interval = check.get("start_interval_ms", 5000) / 1000
     return Healthcheck(
         command=check["argv"],
-        interval=check.get("interval_ms", 30_000) / 1000,
+        interval=interval,
         timeout=check.get("timeout_ms", 30_000) / 1000,
         start_period=check.get("start_period_ms", 0) / 1000,
         retries=check.get("retries", 3),
+        first_check=start_interval if check.get("start_period_ms") else interval,
     )
 
 

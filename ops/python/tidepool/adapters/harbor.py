@@ -31,6 +31,7 @@ from ..incidents import merge_incidents, parse_incidents
 from ..records import Json
 from . import MAX_OUTPUT_BYTES, TTL_S, describe_incidents
 from .harbor_compose import ComposeTask, read_task
+from .service import inherit_healthcheck, wait_until_healthy
 from .turns import Durability, ModelServers, select_turn_options
 
 # The trials of a task build one after the other, so that only the first one runs its steps.
@@ -70,7 +71,9 @@ class TidepoolEnvironment(BaseEnvironment):
 
     @classmethod
     def resource_capabilities(cls) -> EnvironmentResourceCapabilities:
-        return EnvironmentResourceCapabilities(memory_limit=True)
+        return EnvironmentResourceCapabilities(
+            cpu_limit=True, memory_limit=True, fractional_cpus=True
+        )
 
     @property
     def capabilities(self) -> EnvironmentCapabilities:
@@ -121,7 +124,7 @@ class TidepoolEnvironment(BaseEnvironment):
             "MEMORY": memory_mb and f"{memory_mb}M",
         }
         variables = self._startup_env() | {k: str(v) for k, v in of_harbor.items() if v}
-        main["mem_limit"] = of_harbor["MEMORY"]
+        main |= {"mem_limit": of_harbor["MEMORY"], "cpus": self._effective_cpus}
         task = ComposeTask(directory, self._compose_files, variables, main, image)
         project = await read_task(self._client, task)
         async with _build_locks.setdefault(name, asyncio.Lock()):
@@ -161,13 +164,13 @@ class TidepoolEnvironment(BaseEnvironment):
         memory_mb, disk_mb = self._effective_memory_mb, self._effective_storage_mb
         self._client = AsyncClient()
         source: str | Project
-        entrypoint: list[str] | None
+        cpus, entrypoint, check = self._effective_cpus, None, None
         if self._compose_files:
-            # The limit of memory is that of `main` alone, and a group starts its programs itself.
-            source, entrypoint, memory_mb = await self._provide_project(force_build), None, None
+            # The limits are those of `main` alone, and a group starts its programs itself.
+            source, memory_mb, cpus = await self._provide_project(force_build), None, None
         else:
             image = await self._provide_image(force_build)
-            source, entrypoint = image.name, image.entrypoint
+            source, entrypoint, check = image.name, image.entrypoint, inherit_healthcheck(image, {})
         self._sandbox = await self._client.create(
             source,
             name=make_name("harbor"),
@@ -176,6 +179,7 @@ class TidepoolEnvironment(BaseEnvironment):
             network=self._network_is_public,
             egress=translate_policy(self.network_policy) if self._needs_rules() else None,
             memory_bytes=memory_mb << 20 if memory_mb else None,
+            cpus=cpus,
             disk_bytes=disk_mb << 20 if disk_mb else None,
             ttl=TTL_S,
             **select_turn_options(self.options),
@@ -183,6 +187,8 @@ class TidepoolEnvironment(BaseEnvironment):
         if entrypoint:
             # The same command as in Harbor's Docker environment.
             await self._sandbox.start([*entrypoint, "sh", "-c", "sleep infinity"])
+        if check:
+            await wait_until_healthy(self._sandbox, check)
         await self.ensure_dirs(self._mount_targets(writable_only=True))
         await self._upload_environment_dir_after_start()
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 from weakref import WeakValueDictionary
 
 from .. import AsyncClient, AsyncSandbox, ImageInfo, Project
+from ..records import Json
 from . import TTL_S
 from .compose import IGNORED, Healthcheck, Service, convert_healthcheck
 
@@ -53,17 +54,23 @@ async def fetch_image(client: AsyncClient, service: Service) -> ImageInfo:
 
 
 def choose_argv(service: Service, image: ImageInfo) -> list[str]:
+    command = image.cmd if service.command is None else service.command
+    if service.entrypoint == [""]:
+        return command or []
     if service.entrypoint is not None:
         return service.entrypoint + (service.command or [])
-    command = image.cmd if service.command is None else service.command
     return (image.entrypoint or []) + (command or [])
 
 
+def inherit_healthcheck(image: ImageInfo, changes: Json) -> Healthcheck | None:
+    layers = [image.health_check or {}, {"start_interval_ms": image.start_interval_ms}, changes]
+    return convert_healthcheck({k: v for layer in layers for k, v in layer.items() if v})
+
+
 def choose_healthcheck(service: Service, image: ImageInfo) -> Healthcheck | None:
-    if service.image_check is None or not image.health_check:
-        return service.healthcheck
-    changes = {key: value for key, value in service.image_check.items() if value}
-    return convert_healthcheck(image.health_check | changes)
+    changes = service.image_check
+    check = service.healthcheck if changes is None else inherit_healthcheck(image, changes)
+    return replace(check, first_check=0) if check and service.has_quick_checks else check
 
 
 async def start_service(
@@ -88,6 +95,7 @@ async def start_service(
 async def wait_until_healthy(sandbox: AsyncSandbox, check: Healthcheck) -> None:
     """Gives a service at least the time and the tries that Docker would, but looks more often."""
     tries, deadline = 0, time.monotonic() + check.start_period + check.interval * check.retries
+    await asyncio.sleep(check.first_check)
     while (result := await sandbox.exec(check.command, timeout=check.timeout or None)).code != 0:
         tries += 1
         if tries > check.retries and time.monotonic() > deadline:

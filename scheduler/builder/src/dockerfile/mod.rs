@@ -133,6 +133,7 @@ impl Interpreter<'_, '_> {
             Instruction::Copy(copy) => self.copy_files(stage, line, copy, &expander)?,
             Instruction::Workdir(path) => self.builder.enter_directory(stage, &expand(path)?)?,
             Instruction::User(user) => stage.config.user = expand(user)?,
+            Instruction::StopSignal(signal) => stage.config.stop_signal = expand(signal)?,
             Instruction::Shell(shell) => stage.config.shell = shell.clone(),
             Instruction::Cmd(program) => {
                 stage.config.cmd = list_argv(program, stage);

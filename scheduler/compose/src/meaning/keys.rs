@@ -46,8 +46,8 @@ pub(super) const SERVICE: Leftovers = Leftovers(&[
         SAME_FOR_ALL,
     ),
     (
-        "cap_add cgroup_parent credential_spec device_cgroup_rules devices external_links gpus \
-         models pid post_start pre_start privileged provider use_api_socket userns_mode uts",
+        "cgroup_parent credential_spec device_cgroup_rules devices external_links gpus models \
+         pid post_start pre_start privileged provider use_api_socket userns_mode uts",
         Refused,
     ),
 ]);
@@ -81,7 +81,6 @@ pub(super) const RESERVATIONS: Leftovers = Leftovers(&[
     ("devices generic_resources", Refused),
 ]);
 pub(super) const RESTART_POLICY: Leftovers = Leftovers(&[("delay window", Harmless)]);
-pub(super) const HEALTH_CHECK: Leftovers = Leftovers(&[("start_interval", Harmless)]);
 pub(super) const DEPENDENCY: Leftovers = Leftovers(&[("restart", Harmless)]);
 
 pub(super) const NETWORK: Leftovers = Leftovers(&[
@@ -90,7 +89,11 @@ pub(super) const NETWORK: Leftovers = Leftovers(&[
         "enable_ipv6 ipam",
         Ignored("the host chooses the IPv4 addresses of services"),
     ),
-    ("driver_opts external", Refused),
+    (
+        "external",
+        Ignored("the network has only the services of this project"),
+    ),
+    ("driver_opts", Refused),
 ]);
 pub(super) const SERVICE_NETWORK: Leftovers = Leftovers(&[
     ("gw_priority priority", Harmless),
@@ -104,7 +107,13 @@ pub(super) const SERVICE_NETWORK: Leftovers = Leftovers(&[
     ),
 ]);
 
-pub(super) const VOLUME: Leftovers = Leftovers(&[("labels", Harmless), ("external", Refused)]);
+pub(super) const VOLUME: Leftovers = Leftovers(&[
+    ("labels", Harmless),
+    (
+        "external",
+        Ignored("the volume is new, and ends with the sandbox"),
+    ),
+]);
 pub(super) const MOUNT: Leftovers = Leftovers(&[("consistency image", Harmless)]);
 pub(super) const MOUNT_BIND: Leftovers = Leftovers(&[("propagation recursive selinux", Harmless)]);
 pub(super) const MOUNT_VOLUME: Leftovers = Leftovers(&[("labels", Harmless)]);

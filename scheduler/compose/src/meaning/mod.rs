@@ -59,6 +59,7 @@ pub(crate) fn interpret_project(
         secrets: Secrets::new(&mut root, budget)?,
     };
     let defined = root.take_named("services")?;
+    let has_quick_checks = root.take_switch("x-quick-checks")?;
     root.finish(&keys::PROJECT)?;
     let profiles = list_profiles(input, &document.variables);
     let mut unknown = BTreeSet::from_iter(input.profiles.iter().map(String::as_str));
@@ -90,6 +91,7 @@ pub(crate) fn interpret_project(
         networks: around.networks.into_joined(),
         volumes: around.volumes.assign_copies(&mut services),
         services,
+        has_quick_checks,
         ignored: drop_repeats(findings.ignored),
         warnings: drop_repeats(unset.chain(findings.warnings).collect()),
     })

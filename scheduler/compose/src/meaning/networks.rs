@@ -1,7 +1,7 @@
 //! The networks of a project, and the names by which its services reach each other.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use super::keys;
 use super::section::Section;
@@ -12,6 +12,8 @@ use crate::value::Value;
 /// The longest label of a name in the DNS.
 const MAX_LABEL_BYTES: usize = 63;
 const MAX_NETWORKS: usize = 32;
+/// Stands for `host-gateway`. It is reserved, and the rules of every sandbox refuse it at once.
+const NOWHERE: Ipv4Addr = Ipv4Addr::new(240, 0, 0, 1);
 
 pub(super) struct Networks<'a> {
     unread: BTreeMap<String, Section<'a>>,
@@ -130,7 +132,14 @@ fn read_extra_hosts(keys: &mut Section<'_>) -> Result<BTreeMap<String, String>> 
         for text in listed.into_texts()? {
             match text.trim_matches(['[', ']']).parse() {
                 Ok(address) => addresses.push(address),
-                Err(_) if text == "host-gateway" => keys.refuse("extra_hosts: host-gateway"),
+                Err(_) if text == "host-gateway" => {
+                    let why = "which leads nowhere: no sandbox reaches its host";
+                    keys.warn(
+                        "extra_hosts",
+                        &format!("gives {name:.80} the address {NOWHERE}, {why}"),
+                    );
+                    addresses.push(NOWHERE.into());
+                }
                 Err(_) => return keys.fail("extra_hosts", &format!("{text} is no IP address")),
             }
         }

@@ -15,6 +15,9 @@ use crate::value::Value;
 
 const MAX_RELATIONS: usize = 32;
 const MAX_LINK_BYTES: usize = 320;
+/// The capabilities of every container, here as under Docker.
+const CAPABILITIES: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL MKNOD \
+    NET_BIND_SERVICE NET_RAW SETFCAP SETGID SETPCAP SETUID SYS_CHROOT";
 
 /// The keys of a service that take effect once all services are read.
 pub(super) struct Relations {
@@ -57,6 +60,7 @@ pub(super) fn read_service<'a>(
     (service.limits, service.restart) = limits::read_deployment(&mut keys)?;
     (around.networks).connect_service(&mut service, &mut keys, around.project_name)?;
     (around.volumes).mount_volumes(&mut service, &mut keys, &mut around.secrets)?;
+    check_capabilities(&mut keys)?;
     keys.allow_only("ipc", &["private", "shareable"])?;
     keys.allow_only("cgroup", &["private"])?;
     keys.allow_only("isolation", &["default"])?;
@@ -75,6 +79,9 @@ pub(super) fn read_service<'a>(
     }
     if (relations.volumes_from.iter()).any(|from| from.starts_with("container:")) {
         keys.refuse("volumes_from: container");
+    } else if !relations.volumes_from.is_empty() {
+        let text = "shares only the volumes that this project lists, and no VOLUME of an image";
+        keys.warn("volumes_from", text);
     }
     let related = relations.links.iter().chain(&relations.volumes_from);
     for reference in related.chain(&service.network_of) {
@@ -83,6 +90,18 @@ pub(super) fn read_service<'a>(
     }
     keys.finish(&keys::SERVICE)?;
     Ok((service, relations))
+}
+
+fn check_capabilities(keys: &mut Section<'_>) -> Result<()> {
+    for text in keys.take_texts("cap_add")? {
+        let text = text.to_ascii_uppercase();
+        match text.strip_prefix("CAP_").unwrap_or(&text) {
+            name if CAPABILITIES.split(' ').any(|held| held == name) => {}
+            "SYS_PTRACE" => keys.ignore("cap_add", "a debugger traces only its user's processes"),
+            _ => keys.refuse("cap_add"),
+        }
+    }
+    Ok(())
 }
 
 fn read_pull_policy(keys: &mut Section<'_>) -> Result<Pull> {
@@ -184,9 +203,10 @@ fn read_health_check(mut keys: Section<'_>) -> Result<Option<HealthCheck>> {
         interval: take_time("interval")?,
         timeout: take_time("timeout")?,
         start_period: take_time("start_period")?,
+        start_interval: take_time("start_interval")?,
         retries: keys.take("retries", parse_number)?.filter(|n| *n > 0),
     };
-    keys.finish(&keys::HEALTH_CHECK)?;
+    keys.finish(&keys::NONE)?;
     Ok((!is_disabled).then_some(check))
 }
 

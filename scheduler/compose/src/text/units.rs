@@ -3,7 +3,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::error::{ComposeError, Result, invalid};
+use crate::error::{ComposeError, Result};
 use crate::value::Value;
 
 /// The signals of Linux, from number 1 on.
@@ -87,7 +87,13 @@ pub(crate) fn parse_mode(value: Value) -> Result<u32> {
 }
 
 pub(crate) fn parse_signal(value: Value) -> Result<u8> {
-    let text = value.into_text()?.to_ascii_uppercase();
+    let text = value.into_text()?;
+    expect(find_signal(&text), &text, "signal, such as SIGTERM")
+}
+
+/// Finds a signal by its name or its number, as Docker does.
+pub fn find_signal(text: &str) -> Option<u8> {
+    let text = text.to_ascii_uppercase();
     let name = text.strip_prefix("SIG").unwrap_or(&text);
     let number = match name.strip_prefix("RTMIN") {
         Some("") => Some(FIRST_REAL_TIME_SIGNAL),
@@ -96,8 +102,5 @@ pub(crate) fn parse_signal(value: Value) -> Result<u8> {
             .find_map(|(known, number)| (known == name).then_some(number))
             .or(name.parse().ok()),
     };
-    match number {
-        Some(number @ 1..=64) => Ok(number),
-        _ => invalid(format!("{text:.80} is no signal, such as SIGTERM")),
-    }
+    number.filter(|number| (1..=64).contains(number))
 }

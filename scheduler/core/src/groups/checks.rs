@@ -16,7 +16,7 @@ const MAX_HOST_NAME: usize = 253;
 const MAX_PATH: usize = 1024;
 const MAX_NETWORKS: usize = 64;
 const MAX_SIGNAL: u8 = 64;
-const MAX_START_S: u32 = 24 * 3600;
+pub(super) const MAX_START_S: u32 = 24 * 3600;
 const MAX_GRACE_MS: u64 = 3_600_000;
 /// Nothing can be mounted at or below these.
 const RESERVED_PATHS: [&str; 4] = ["/proc", "/sys", "/dev", "/.tidepool"];

@@ -25,9 +25,29 @@ pub struct GroupSpec {
     pub group: Group,
     /// The image of each service.
     pub images: Vec<TreeId>,
+    /// The age of each service at its first health check. A missing entry stands for 0.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub first_checks_ms: Vec<u64>,
 }
 
 impl GroupSpec {
+    /// Takes the fields out of `group` that would make it unreadable for release 0.5.
+    pub fn new(mut group: Group, images: Vec<TreeId>) -> Self {
+        let is_quick = std::mem::take(&mut group.quick_checks);
+        let take_time = |service: &mut Service| {
+            let check = service.health_check.as_mut()?;
+            let first = health::time_first_check(check);
+            check.start_interval_ms = None;
+            (!is_quick).then_some(first)
+        };
+        let times = group.services.iter_mut().map(take_time);
+        Self {
+            first_checks_ms: times.map(Option::unwrap_or_default).collect(),
+            group,
+            images,
+        }
+    }
+
     pub fn services(&self) -> &[Service] {
         &self.group.services
     }

@@ -7,14 +7,35 @@ use std::path::{Path, PathBuf};
 
 use tidepool_proto::api::groups::{Group, Service, ServiceMount};
 
+use super::find_service;
+
 /// The directory of the mounted volumes, beside those of the services' own files.
 pub const VOLUMES_DIR: &str = ".volumes";
 
-/// Lists all mounts of a volume, each with the position of its service.
+/// Lists all mounts of a volume, each with the position of its service. A service comes after those
+/// that it depends on, as Docker Compose creates them.
 pub fn list_mounts<'a>(group: &'a Group, volume: &str) -> Vec<(usize, &'a ServiceMount)> {
     let services = group.services.iter().enumerate();
     let mounts = services.flat_map(|(at, own)| own.mounts.iter().map(move |mount| (at, mount)));
-    mounts.filter(|(_, mount)| mount.volume == volume).collect()
+    let mut mounts = Vec::from_iter(mounts.filter(|(_, mount)| mount.volume == volume));
+    if mounts.len() > 1 {
+        let depths = measure_depths(group);
+        mounts.sort_by_key(|(position, _)| depths[*position]);
+    }
+    mounts
+}
+
+/// Returns for each service the length of its longest chain of dependencies.
+fn measure_depths(group: &Group) -> Vec<usize> {
+    let deepen = |depths: Vec<usize>, _| {
+        let measure = |service: &Service| {
+            let needed = service.depends_on.iter();
+            let needed = needed.filter_map(|own| find_service(group, &own.service));
+            needed.map(|at| depths[at] + 1).max().unwrap_or(0)
+        };
+        group.services.iter().map(measure).collect()
+    };
+    (group.services.iter()).fold(vec![0; group.services.len()], deepen)
 }
 
 /// Returns whether a volume is a directory of its service's root.

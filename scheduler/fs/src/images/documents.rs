@@ -228,6 +228,7 @@ struct RunConfig {
     on_build: Option<Vec<String>>,
     labels: Option<BTreeMap<String, String>>,
     healthcheck: Option<RawHealthCheck>,
+    stop_signal: Option<String>,
 }
 
 /// Its times are nanoseconds. A zero stands for the default.
@@ -238,6 +239,7 @@ struct RawHealthCheck {
     interval: Option<i64>,
     timeout: Option<i64>,
     start_period: Option<i64>,
+    start_interval: Option<i64>,
     retries: Option<i64>,
 }
 
@@ -259,6 +261,7 @@ impl RawHealthCheck {
             timeout_ms: count_millis(self.timeout),
             retries: keep_positive(self.retries).and_then(|count| count.try_into().ok()),
             start_period_ms: count_millis(self.start_period),
+            start_interval_ms: count_millis(self.start_interval),
         })
     }
 }
@@ -356,6 +359,7 @@ impl RunConfig {
             entrypoint: list_words(self.entrypoint),
             cmd: list_words(self.cmd),
             health_check: self.healthcheck.and_then(|check| check.convert(&shell)),
+            stop_signal: self.stop_signal.unwrap_or_default(),
             shell,
             on_build: self.on_build.unwrap_or_default(),
             labels,

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use tidepool_egress::name_placeholder;
 use tidepool_proto::TreeId;
 use tidepool_runtime::{HostMount, Key, MemberSetup, Network, SandboxName, SandboxSpec};
 use tidepool_scheduler_core::groups::networks::{build_hosts_file, find_owner, leads_outside};
@@ -66,6 +67,10 @@ pub(crate) fn apply_own_limits(whole: &SandboxSpec, position: usize) -> SandboxS
     spec
 }
 
+fn is_placeholder(variable: &str) -> bool {
+    (variable.split_once('=')).is_some_and(|(name, value)| value == name_placeholder(name))
+}
+
 struct ServicePlanner<'a> {
     launch: &'a Launch<'a>,
     plan: &'a GroupSpec,
@@ -94,6 +99,10 @@ impl ServicePlanner<'_> {
         if position != find_default(group) {
             let roots = whole.filtered.then(list_variables).unwrap_or_default();
             spec.env = [&roots[..], &service.env[..]].concat();
+            if leads_outside(group, position) {
+                let placeholders = whole.env.iter().filter(|own| is_placeholder(own));
+                spec.env.extend(placeholders.cloned());
+            }
             spec.cwd = service.cwd.clone().unwrap_or_default();
             spec.user = service.user.clone().unwrap_or_default();
             spec.mounts.clear();

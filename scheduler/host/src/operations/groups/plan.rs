@@ -3,6 +3,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use tidepool_compose::find_signal;
 use tidepool_fs::NullSink;
 use tidepool_proto::api::groups::{Group, MAX_GROUP_ARCHIVE_BYTES, Service};
 use tidepool_proto::api::teams::TeamSettings;
@@ -77,7 +78,7 @@ pub(crate) async fn plan_group(
         ..images[default].clone()
     };
     let images = images.iter().map(|image| image.tree).collect();
-    let plan = GroupSpec { group, images };
+    let plan = GroupSpec::new(group, images);
     image.tree = join_images(&host.store, &plan, NullSink).await?;
     let planned = PlannedGroup {
         plan,
@@ -115,6 +116,7 @@ fn take_archives(group: &mut Group) -> Result<Vec<VolumeArchive>> {
 fn complete_service(service: &mut Service, image: &ImageInfo) -> Result<()> {
     let command = service.command.take();
     service.command = Some(match service.entrypoint.take() {
+        Some(entrypoint) if entrypoint == [""] => command.unwrap_or(image.cmd.clone()),
         Some(entrypoint) => [entrypoint, command.unwrap_or_default()].concat(),
         None => [
             image.entrypoint.clone(),
@@ -123,7 +125,9 @@ fn complete_service(service: &mut Service, image: &ImageInfo) -> Result<()> {
         .concat(),
     });
     let check = service.health_check.take();
-    service.health_check = check.and_then(|check| check.inherit(image.health_check.as_ref()));
+    let of_image = image.config().health_check;
+    service.health_check = check.and_then(|check| check.inherit(of_image.as_ref()));
+    service.stop_signal = service.stop_signal.or(find_signal(&image.stop_signal));
     service.image.clone_from(&image.name);
     service.env = [&image.env[..], &service.env[..]].concat();
     service.cwd.get_or_insert_with(|| image.cwd.clone());
@@ -180,19 +184,31 @@ impl PlannedGroup {
         })
     }
 
-    /// Limits that nobody has asked for must fit a team's quota together.
+    /// Limits that nobody has asked for share what the other limits leave of a team's quota.
     fn choose_defaults(&self, one: &SandboxSpec, team: Option<&TeamSettings>) -> SandboxSpec {
-        let (mut defaults, count) = (one.clone(), self.plan.services().len() as u64);
+        let (mut defaults, services) = (one.clone(), self.plan.services());
+        let share_out = |quota: u64, read: fn(&Service) -> Option<u64>| {
+            let left = services
+                .iter()
+                .filter_map(read)
+                .fold(quota, u64::saturating_sub);
+            left / services
+                .iter()
+                .filter(|own| read(own).is_none())
+                .count()
+                .max(1) as u64
+        };
         if let Some(quota) = team.and_then(|team| team.memory_bytes)
             && !self.has_limits.0
         {
-            let share = (quota / count).max(one.min_memory_bytes());
+            let share = share_out(quota, |own| own.memory_bytes).max(one.min_memory_bytes());
             defaults.memory_bytes = one.memory_bytes.map(|bytes| bytes.min(share));
         }
         if let Some(quota) = team.and_then(|team| team.cpu_millis)
             && !self.has_limits.1
         {
-            let share = u32::try_from(quota / count).unwrap_or(u32::MAX);
+            let share = share_out(quota, |own| own.cpu_millis.map(u64::from));
+            let share = u32::try_from(share).unwrap_or(u32::MAX);
             defaults.cpu_millis = (one.cpu_millis).map(|own| own.min(share.max(MIN_CPU_MILLIS)));
         }
         defaults

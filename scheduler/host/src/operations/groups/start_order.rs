@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use futures::future::{join_all, try_join_all};
 use tidepool_proto::api::groups::{DependencyCondition, Group, HealthCheck};
 use tidepool_runtime::{ExitStatus, SandboxError};
-use tidepool_scheduler_core::groups::health::HealthCounter;
+use tidepool_scheduler_core::groups::health::{HealthCounter, choose_start_limit};
 use tidepool_scheduler_core::groups::volumes::lies_in_root;
-use tidepool_scheduler_core::groups::{find_default, find_service};
+use tidepool_scheduler_core::groups::{GroupSpec, find_default, find_service};
 use tokio::sync::watch;
 
 use super::program::{Program, ProgramState};
@@ -21,7 +21,6 @@ use crate::sandbox::hooks::{Hook, run_hook};
 use crate::sandbox::{RunningSandbox, Sandbox};
 use crate::turn::command::exit_status;
 
-const DEFAULT_TIMEOUT_S: u32 = 600;
 /// An error shows so many lines of a program's output.
 const SHOWN_LINES: usize = 12;
 
@@ -38,6 +37,7 @@ struct Progress {
 
 struct GroupStart<'a> {
     group: &'a Group,
+    first_checks_ms: &'a [u64],
     members: &'a [Member],
     report: &'a Reporter,
     /// A service starts also if those that it waits for have failed.
@@ -52,9 +52,10 @@ pub(crate) async fn start_new_group(
     report: &Reporter,
 ) -> Result<()> {
     let (spec, members) = (&running.local.spec, running.instance.list_members());
-    let Some(group) = spec.group.as_ref().map(|plan| &plan.group) else {
+    let Some(plan) = &spec.group else {
         return Ok(());
     };
+    let group = &plan.group;
     for (position, (service, member)) in group.services.iter().zip(members).enumerate() {
         let is_default = position == find_default(group);
         let mut dirs = Vec::from_iter(is_default.then_some(&spec.cwd).or(service.cwd.as_ref()));
@@ -67,7 +68,7 @@ pub(crate) async fn start_new_group(
             }
         }
     }
-    GroupStart::new(group, members, report).run(host).await
+    GroupStart::new(plan, members, report).run(host).await
 }
 
 /// Does what follows a restore, a move or a fork: starts the programs of a group that came back
@@ -81,7 +82,7 @@ pub(crate) async fn finish_restore(
         let (members, report) = (running.instance.list_members(), Reporter::silent());
         let start = GroupStart {
             is_lenient: true,
-            ..GroupStart::new(&plan.group, members, &report)
+            ..GroupStart::new(plan, members, &report)
         };
         let started = tokio::select! {
             started = start.run_if_missing(host) => started,
@@ -96,9 +97,10 @@ pub(crate) async fn finish_restore(
 }
 
 impl<'a> GroupStart<'a> {
-    fn new(group: &'a Group, members: &'a [Member], report: &'a Reporter) -> Self {
+    fn new(plan: &'a GroupSpec, members: &'a [Member], report: &'a Reporter) -> Self {
         Self {
-            group,
+            group: &plan.group,
+            first_checks_ms: &plan.first_checks_ms,
             members,
             report,
             is_lenient: false,
@@ -134,7 +136,7 @@ impl<'a> GroupStart<'a> {
                 false => try_join_all(starts).await.map(drop),
             }
         };
-        let limit_s = self.group.start_timeout_s.unwrap_or(DEFAULT_TIMEOUT_S);
+        let limit_s = choose_start_limit(self.group);
         tokio::select! {
             started = all => started,
             lost = host.wait_for_lost_lease() => Err(lost),
@@ -203,7 +205,8 @@ impl<'a> GroupStart<'a> {
         let is_awaited = self.is_awaited_to_end(name);
         if let Some(check) = &program.service.health_check {
             self.tell(&format!("waiting until {name} is healthy"));
-            let healthy = follow_health(program, check).await?;
+            let first_ms = self.first_checks_ms.get(position).copied().unwrap_or(0);
+            let healthy = follow_health(program, check, Duration::from_millis(first_ms)).await?;
             self.note(position, |own| own.healthy = Some(healthy.clone()));
             // A program that is meant to end may do so before its first check.
             if !is_awaited {
@@ -245,8 +248,17 @@ impl<'a> GroupStart<'a> {
 }
 
 /// Checks a service until it is healthy, or returns why it never will be.
-async fn follow_health(program: Program<'_>, check: &HealthCheck) -> Result<Result<(), String>> {
+async fn follow_health(
+    program: Program<'_>,
+    check: &HealthCheck,
+    first_check: Duration,
+) -> Result<Result<(), String>> {
     let (since, mut counter) = (Instant::now(), HealthCounter::new(check));
+    tokio::select! {
+        () = tokio::time::sleep(first_check) => {}
+        // A program that has ended has no temporary server.
+        ended = program.wait_for_end(), if program.has_command() => drop(ended?),
+    }
     loop {
         let Some(why) = program.check_health(check).await? else {
             return Ok(Ok(()));

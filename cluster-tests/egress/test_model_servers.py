@@ -1,12 +1,14 @@
 """Steps that go straight to a model server end turns."""
 
+import asyncio
 import json
+import runpy
 import threading
 from pathlib import Path
 
 import httpx
 import pytest
-from tidepool import ConflictError
+from tidepool import AsyncClient, ConflictError
 
 from conftest import expect, recover
 from launcher import CliError, wait_until
@@ -110,7 +112,13 @@ def test_name_opens_its_address_alone_and_within_the_grants(host, client, create
     )
 
 
-def test_first_rules_of_a_running_sandbox_outlast_a_rollback(host, client, create):
+def give_first_rules(host, sandbox):
+    with httpx.Client(transport=httpx.HTTPTransport(uds=str(host.socket)), timeout=None) as api:
+        url = f"http://host/v1/sandboxes/{sandbox.id}/egress"
+        api.post(url, json={"allow": ["api.good.test"]}).raise_for_status()
+
+
+def test_first_rules_of_a_running_sandbox_outlast_a_rollback(host, client, create, model):
     box = create("--network")
     forbidden = f"ask('http://{FORBIDDEN}/echo')"
     expect(box, (forbidden, "200"))
@@ -118,9 +126,11 @@ def test_first_rules_of_a_running_sandbox_outlast_a_rollback(host, client, creat
     script = f"import socket; {old}; open('/up', 'w'); input(); s.send(b'a'); s.recv(9)"
     command = box.start(["python3", "-c", script], stdin=True)
     box.exec("until [ -e /up ]; do sleep 0.1; done")
-    with httpx.Client(transport=httpx.HTTPTransport(uds=str(host.socket)), timeout=None) as api:
-        url = f"http://host/v1/sandboxes/{box.id}/egress"
-        api.post(url, json={"allow": ["api.good.test"]}).raise_for_status()
+    # A client that only waits for its server must not hang.
+    model.cues[1] = lambda: give_first_rules(host, box)
+    url, body = f"http://{FORBIDDEN}{STEP}", b'{"messages": []}'
+    ask = f"import urllib.request as r; r.urlopen({url!r}, {body!r}).read()"
+    assert not box.exec(["python3", "-c", ask], timeout=100).timed_out
     command.send("\n")
     assert "ConnectionResetError" in command.wait().error_text
     steps = [(forbidden, "403"), ("ask('/echo')", "200"), ("ask('https://api.bad.test')", "error")]
@@ -130,3 +140,19 @@ def test_first_rules_of_a_running_sandbox_outlast_a_rollback(host, client, creat
     expect(box, *steps)
     with pytest.raises(ConflictError, match="created without rules"):
         create("--network").egress.update_policy(allow=[])
+
+
+def test_example_of_speculation_loses_no_write(host, create, outside):
+    example = Path(__file__).parents[2] / "ops/python/examples/speculation.py"
+    take_step = runpy.run_path(str(example))["take_step"]
+    post = "python3 -Sc \"import urllib.request as r; r.urlopen('http://api.good.test/pay', b'a')\""
+
+    async def speculate(name):
+        async with AsyncClient(str(host.socket)) as client:
+            sandbox = await client.get(name)
+            for step in ["true", post]:
+                choice = asyncio.create_task(asyncio.sleep(0, step))
+                sandbox = await take_step(sandbox, step, choice)
+            return [write.path for write in await sandbox.egress.list_writes()]
+
+    assert asyncio.run(speculate(create("--allow api.good.test --writes once").id)) == ["/pay"]

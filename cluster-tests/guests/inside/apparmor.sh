@@ -1,17 +1,16 @@
 # shellcheck shell=bash
 # The steps for AppArmor, whose profiles attach by path. steps.sh sources this file.
 
-# The keeper's Python and `head` get profiles that forbid nearly everything.
+# The keeper's Python gets a profile that forbids nearly everything.
 step_apparmor() {
-    printf 'profile %s { /usr/lib/** mr, }\n' /usr/bin/python3.11 /usr/bin/head |
+    echo 'profile /usr/bin/python3.11 { /usr/lib/** mr, }' |
         /input/apparmor_parser --replace --skip-cache
     start_keeper
-    local keeper
-    keeper="$(find_keeper_pid)"
-    # A process of the host shows that the profile fits the sandbox's paths.
-    expect_equal "a line under the profile" "" \
-        "$(nsenter --mount --target "$keeper" head -n 1 /etc/hostname || true)"
-    expect_equal "a line in the sandbox" keeper "$(tidepool exec keeper -- head -n 1 /etc/hostname)"
+    local read=(python3 -ISc 'open("/root/keeper.py")')
+    tidepool exec keeper -- "${read[@]}"
+    # A process of the host shows that the profile fits the sandbox's path.
+    nsenter --mount --target "$(find_keeper_pid)" "${read[@]}" 2>/root/denied || cat /root/denied
+    grep PermissionError /root/denied
     tidepool restore --force keeper
     check_word
     systemctl restart tidepool-host

@@ -17,25 +17,29 @@ CHECK = "wc -l </work/data; pgrep -c sleep"
 class Tools:
     """Give `run` and `undo` to your model as two tools."""
 
-    def __init__(self, sandbox: AsyncSandbox) -> None:
+    def __init__(self, sandbox: AsyncSandbox, first_checkpoint: str) -> None:
         self.sandbox = sandbox
-        self.turns = [1]
+        self.states = [first_checkpoint]
 
     async def run(self, script: str) -> str:
         result = await self.sandbox.exec(script)
-        self.turns.append(result.turn.turn)
+        assert result.turn is not None
+        self.states.append(f"@{result.turn.turn}")
         return result.text
 
-    async def undo(self) -> None:
+    async def undo(self) -> str:
         """Takes back the last step, with its files and processes."""
-        self.turns.pop()
-        await self.sandbox.rollback(f"@{self.turns[-1]}")
+        if len(self.states) == 1:
+            return "There is no step to undo."
+        self.states.pop()
+        await self.sandbox.rollback(self.states[-1])
+        return "The last step is undone."
 
 
 async def main(image: str, thinking_s: float = 2) -> list[str]:
     """A pause of `thinking_s` stands for each call of the model."""
     async with AsyncClient() as client, await client.create(image) as sandbox:
-        tools = Tools(sandbox)
+        tools = Tools(sandbox, await sandbox.checkpoint())
         began = time.monotonic()
         for step in GOOD_STEPS:
             await asyncio.sleep(thinking_s)

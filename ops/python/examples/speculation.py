@@ -14,11 +14,14 @@ STEPS = [("a", "a"), ("b", "b"), ("wrong", "c"), ("d", "d")]
 
 
 async def take_step(sandbox: AsyncSandbox, guess: str, choice: "asyncio.Task[str]") -> AsyncSandbox:
-    """Returns the sandbox that has taken the real model's step."""
+    """Returns the sandbox that has taken the real model's step. `sandbox` must have rules."""
     # A guess must change nothing outside.
     fork = await sandbox.fork(writes="reject")
-    await fork.exec(guess)
-    if await choice == guess:
+    guessed = await fork.exec(guess)
+    # After a refusal, the fork has not done what the real step would do.
+    if await choice == guess and not guessed.egress:
+        rules = await sandbox.egress.get_policy()
+        await fork.egress.update_policy(writes=rules["writes"])
         await sandbox.remove()
         return fork
     await fork.remove()
@@ -33,7 +36,7 @@ async def main(image: str, step_s: float = 2) -> list[str]:
         return f"sleep {step_s}; echo {word} >>/log"
 
     async with AsyncClient() as client:
-        sandbox = await client.create(image)
+        sandbox = await client.create(image, egress={"allow_others": True, "writes": "once"})
         try:
             began = time.monotonic()
             for guess, word in STEPS:

@@ -16,7 +16,7 @@ BRANCH_POINTS = [2, 4, 5]
 async def roll_out(sandbox: AsyncSandbox, first: int, action: str) -> list[int]:
     """Takes the steps from `first` on, and returns their turns. Ask your model for each action."""
     results = [await sandbox.exec(f"printf {action} >>/path") for _ in range(first, LENGTH)]
-    return [result.turn.turn for result in results]
+    return [result.turn.turn for result in results if result.turn]
 
 
 async def grow_branch(trunk: AsyncSandbox, turn: int, first: int) -> tuple[str, int]:

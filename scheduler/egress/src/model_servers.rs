@@ -20,6 +20,8 @@ pub enum Reach {
 pub(crate) struct ModelServer {
     pub(crate) pattern: Pattern,
     pub(crate) reach: Reach,
+    /// It is one of the well-known providers, which are only reached by their names.
+    pub(crate) is_preset: bool,
 }
 
 /// The model servers of one sandbox, in parsed form.
@@ -34,12 +36,17 @@ impl ModelServers {
         }
         let mut servers = Vec::new();
         for text in texts {
-            let (patterns, reach) = if text == PRESET {
+            let is_preset = text == PRESET;
+            let (patterns, reach) = if is_preset {
                 (parse_preset(text)?, Reach::Public)
             } else {
                 (vec![parse_server(text)?], choose_reach(text))
             };
-            let build = |pattern| ModelServer { pattern, reach };
+            let build = |pattern| ModelServer {
+                pattern,
+                reach,
+                is_preset,
+            };
             servers.extend(patterns.into_iter().map(build));
         }
         Ok(Self(servers))

@@ -211,7 +211,7 @@ impl EgressProxy {
             // Many names may share the address of a server that is named by its name.
             let is_match = match to.name {
                 Some(_) => pattern.has_host(to) || pattern.has_address(to.address),
-                None => self.leads_to(pattern, to.address).await,
+                None => !server.is_preset && self.leads_to(pattern, to.address).await,
             };
             if is_match {
                 return true;

@@ -297,6 +297,9 @@ fn create_id(dir: &Path) -> Result<HostId> {
 
 /// Binds the address at which other hosts reach this one.
 pub(crate) fn listen(addr: SocketAddr) -> Result<TcpListener> {
+    if addr.ip().is_unspecified() {
+        tracing::warn!(%addr, "other machines cannot reach this host; give --listen its address");
+    }
     let listener = TcpListener::bind(addr).context(format!("listening on {addr}"))?;
     listener
         .set_nonblocking(true)

@@ -16,9 +16,12 @@ const DNS: &str = "meta l4proto { tcp, udp } th dport 53";
 const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
 /// The port in its router at which all TCP of a filtered sandbox arrives.
 pub(super) const FILTER_PORT: u16 = 7424;
-/// Ends the connections that a sandbox had before it was filtered. Otherwise their clients hang.
-pub(super) const RESET_OLD_CONNECTIONS: &str =
-    r#"add rule ip tidepool through iifname "inner" meta l4proto tcp reject with tcp reset"#;
+/// Ends the connections that a sandbox had before it was filtered. Otherwise their clients hang. A
+/// client that only waits must get its server's next packet, since its acknowledgement is reset.
+pub(super) const RESET_OLD_CONNECTIONS: &str = r#"
+    add rule ip tidepool through iifname "inner" meta l4proto tcp reject with tcp reset
+    add rule ip tidepool through iifname "outer" meta l4proto tcp ct state established accept
+"#;
 /// The sets in the host's table: all links of a daemon, and those that may reach private networks.
 pub(super) const ALL_LINKS: &str = "links";
 pub(super) const PRIVATE_LINKS: &str = "private_links";

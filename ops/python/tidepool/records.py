@@ -57,6 +57,7 @@ class ImageInfo:
     """Its `HEALTHCHECK`, as the API has it."""
     start_interval_ms: int | None = None
     """That field of its `HEALTHCHECK`."""
+    stop_signal: str | None = None
 
 
 OnExpiry = Literal["sleep", "remove"]

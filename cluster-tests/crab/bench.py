@@ -58,8 +58,8 @@ def parse_options() -> argparse.Namespace:
     add("--json", action="store_true", help="end with one line of JSON")
     text = "has tidepool-host and tidepool-store [default: builds them]"
     add("--binaries", type=find_directory, metavar="DIR", required=True, help=text)
-    text = "the numbers of sandboxes at a time, with commas [default: 12,24,48]"
-    add("--densities", type=parse_counts, default=[12, 24, 48], metavar="N,N", help=text)
+    text = "the numbers of sandboxes at a time, with commas [default: 12,24,36]"
+    add("--densities", type=parse_counts, default=[12, 24, 36], metavar="N,N", help=text)
     text = "only the first two tasks, with a fast model; to test the benchmark"
     add("--quick", action="store_true", help=text)
     add("--tasks", type=parse_count, default=10, metavar="N", help="in recovery [default: 10]")

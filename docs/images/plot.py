@@ -1,6 +1,6 @@
-"""Draws the figures of docs/benchmarks.md. Needs matplotlib.
+"""Draws the figures of docs/benchmarks.md and docs/crab.md. Needs matplotlib.
 
-ops/bench turns recovery --json | python3 docs/images/plot.py docs/images/recovery.svg
+ops/bench crab --json | python3 docs/images/plot.py docs/images/crab.svg
 ops/bench turns simulate --json | python3 docs/images/plot.py docs/images/density.svg
 """
 
@@ -12,19 +12,21 @@ import matplotlib.pyplot as plt
 COLORS = {"tidepool": "#0b7285", "full_every_turn": "#c2571a"}
 
 
-def draw_recovery(result):
+def draw_crashes(result):
     panels = [
-        ("tasks that end correctly, %", "%.0f", lambda r: 100 * r["correct"] / r["tasks"]),
-        ("time against fault-free", "%.2f", lambda r: r["time_ratio"]),
-        ("MB written for a task", "%.3g", lambda r: r["bytes"] / 1e6),
+        ("tasks that end correctly, %", lambda r: 100 * r["correct"] / r["tasks"]),
+        ("time against a run without a crash", lambda r: r["time_ratio"]),
     ]
-    _, axes = plt.subplots(1, 3, figsize=(9, 2.2), sharey=True)
-    names = [name.replace("_", " ") for name in result]
-    colors = [COLORS.get(name, "gray") for name in result]
-    for ax, (title, digits, read) in zip(axes, panels):
-        bars = ax.barh(names, [read(row) for row in result.values()], color=colors)
-        ax.bar_label(bars, fmt=digits, padding=3)
-        ax.set(title=title, xticks=[], xmargin=0.25)
+    densities = result["densities"]
+    counts = [int(count) for count in densities]
+    _, axes = plt.subplots(1, 2, figsize=(9, 3.2))
+    for ax, (title, read) in zip(axes, panels):
+        for name, style in zip(densities[str(counts[0])], ["s--", "^:", "v-.", ".-", ".-"]):
+            values = [read(rows[name]) for rows in densities.values()]
+            color = COLORS.get(name, "gray")
+            ax.plot(counts, values, style, color=color, label=name.replace("_", " "))
+        ax.set(title=title, xlabel="sandboxes on two cores", xticks=counts)
+    axes[1].legend(frameon=False, loc="center left", bbox_to_anchor=(1, 0.5))
 
 
 def draw_density(result):
@@ -42,5 +44,5 @@ def draw_density(result):
 
 plt.rcParams.update({"svg.fonttype": "none", "axes.spines.top": False, "axes.spines.right": False})
 figures = json.load(sys.stdin)
-(draw_density if "steady" in figures else draw_recovery)(figures)
+(draw_density if "steady" in figures else draw_crashes)(figures)
 plt.savefig(sys.argv[1], bbox_inches="tight", metadata={"Date": None, "Creator": None})

@@ -9,9 +9,9 @@ import time
 
 from tidepool import AsyncClient, AsyncSandbox
 
-GOOD_STEPS = ["mkdir /work", "seq 100000 >/work/data", "sleep 600 >/dev/null 2>&1 &"]
-BAD_STEP = "rm -r /work; pkill sleep"
-CHECK = "wc -l </work/data; pgrep -c sleep"
+GOOD_STEPS = ["mkdir /project", "seq 100000 >/project/data", "sleep 600 >/dev/null 2>&1 &"]
+BAD_STEP = "rm -r /project; pkill sleep"
+CHECK = "wc -l </project/data; pgrep -c sleep"
 
 
 class Tools:

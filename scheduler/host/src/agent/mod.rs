@@ -33,7 +33,7 @@ use crate::sandbox::proxy::RunningProxy;
 use crate::store::journal::Journal;
 
 impl RunningProxy {
-    /// Starts the proxy of a sandbox. Returns `None` if the sandbox has no agent and no model server.
+    /// Starts the proxy of a sandbox. Returns `None` without an agent and without model servers.
     pub(crate) async fn start(
         host: &Arc<HostContext>,
         sandbox: &Arc<Sandbox>,

@@ -66,7 +66,13 @@ fn training_frameworks_keep_their_rollouts_while_sandboxes_and_hosts_die() {
 fn openssh_rsync_and_mcp_clients_work_while_hosts_die() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/access/test");
     run_command(script, &["--prepare"]);
-    assert!(run_lean_client(&mut Command::new(script)).success());
+    // A shortened log of the tests keeps the text of a panic, but not the output before it.
+    let output = tempfile::NamedTempFile::new().unwrap();
+    let mut suite = Command::new(script);
+    let status = run_lean_client(suite.arg("--tb=short").stdout(output.reopen().unwrap()));
+    let output = std::fs::read_to_string(output).unwrap_or_default();
+    let causes = Vec::from_iter(output.lines().filter(|line| line.starts_with(['E', 'F'])));
+    assert!(status.success(), "{causes:?}\n{output}");
 }
 
 #[test]
@@ -125,7 +131,7 @@ fn run_python_tests(patterns: &[&str]) {
     run_suite("ops/python/test", &["-o", &option]);
 }
 
-const OF_BUILDS: &[&str] = &["build*", "compose_projects", "groups"];
+const OF_BUILDS: &[&str] = &["build*", "compose_*", "groups"];
 const OF_ADAPTERS: &[&str] = &["*agent*", "compose", "harbor", "inspect*"];
 const OF_FAILOVERS: &[&str] = &["failover"];
 

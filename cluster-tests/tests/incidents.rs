@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::counter::{ASK, start_counter};
 use tidepool_cluster_tests::host::is_init;
-use tidepool_cluster_tests::output::{EXIT_UNAVAILABLE, exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::output::{EXIT_UNAVAILABLE, id_of, stdout_of};
 use tidepool_cluster_tests::{CommandOutput, Fleet, SharedHost, TestHost, wait_until};
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::files::{ChangeFiles, FileChange, FileQuery};
@@ -14,7 +14,7 @@ use tidepool_proto::api::{ExecRequest, IncidentKind};
 use tidepool_proto::turn::ExitStatus;
 
 use crate::failover::send_signal;
-use crate::groups::create_group;
+use crate::groups::{create_group, run_in};
 
 /// Leaves a debugger attached, so that no checkpoint can hold the processes.
 const TRACE: &str = r#"python3 -c 'import ctypes, os, time
@@ -322,57 +322,21 @@ fn time_out_behind_a_daemon_that_reads_no_output_is_masked() {
 #[test]
 fn turn_of_a_group_says_when_its_volumes_rule_out_a_restore_of_processes() {
     let host = SharedHost::borrow();
-    let mount = |path: &str, read_only| {
-        let mount = json!({"volume": "v", "target": "/v", "subpath": path, "read_only": read_only});
-        json!([mount])
-    };
-    let prepare = "cd /usr/local/games; cp /usr/bin/sleep program; touch log; sleep 999";
-    let hold_log = "sh -c 'exec 3>>/v/log; exec sleep 999' >/dev/null 2>&1 &";
-    let cases = [
-        (
-            false,
-            "true",
-            "mv games moved",
-            "was replaced, moved or removed",
-        ),
-        (
-            true,
-            "/v/program 999 >/dev/null 2>&1 & until grep -q program /proc/$!/comm; do :; done",
-            "rm games/program",
-            "read-only mount",
-        ),
-        (
-            false,
-            &format!("{hold_log} until [ -e /proc/$!/fd/3 ]; do :; done"),
-            "exec 3>>games/log; rm games/log; sleep 999 >/dev/null 2>&1 &",
-            "holds too",
-        ),
-    ];
-    for (read_only, in_reader, in_writer, reason) in cases {
-        let is_ready = json!({"argv": ["test", "-e", "/usr/local/games/log"], "interval_ms": 100});
-        let group = json!({"volumes": [{"name": "v"}], "services": [
-            {"name": "writer", "image": "small", "command": ["sh", "-c", prepare],
-             "cwd": "/usr/local",
-             "mounts": [{"volume": "v", "target": "/usr/local"}], "health_check": is_ready},
-            {"name": "reader", "image": "small", "command": ["sleep", "999"],
-             "mounts": mount("games", read_only)},
-        ]});
-        create_group(&host, "g", group);
-        let exec = |service, script| {
-            host.cli(["exec", "g", "--service", service, "--", "sh", "-c", script])
-                .json()
-        };
-        let whole = exec("reader", in_reader);
-        assert_eq!(exit_code_of(&whole), Some(0), "{whole}");
-        assert!(!whole.to_string().contains("processes: "), "{whole}");
-        let lacking = exec("writer", in_writer)["turn"]["evidence"]["not_covered"].to_string();
-        assert!(lacking.contains(reason), "{lacking}");
-        assert_eq!(
-            list_incidents(&host.kill_and_restore("g")),
-            ["processes_lost!"]
-        );
-        run(&host, "sandbox rm --forget g").json();
-    }
+    let mount = json!({"volume": "v", "target": "/v", "subpath": "games"});
+    let group = json!({"volumes": [{"name": "v"}], "services": [
+        {"name": "writer", "image": "small", "mounts": [{"volume": "v", "target": "/usr/local"}]},
+        {"name": "reader", "image": "small", "mounts": [mount]},
+    ]});
+    create_group(&host, "g", group);
+    let enter = "mkdir /v/inner; cd /v/inner; sleep 999 >/dev/null 2>&1 &";
+    run_in(&host, "g/reader", enter);
+    let moved = host.exec("g", "mv /usr/local/games/inner /usr/local");
+    let lacking = moved["turn"]["evidence"]["not_covered"].to_string();
+    assert!(lacking.contains("a moved directory"), "{lacking}");
+    assert_eq!(
+        list_incidents(&host.kill_and_restore("g")),
+        ["processes_lost!"]
+    );
 }
 
 #[test]

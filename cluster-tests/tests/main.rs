@@ -9,6 +9,7 @@ mod cluster;
 mod commands;
 mod console;
 mod crash_loop;
+mod detached;
 mod effects;
 mod failover;
 mod faults;

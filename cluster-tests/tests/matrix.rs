@@ -28,6 +28,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("have --volume", try_volume),
     ("have --mount-image", try_mounted_image),
     ("have --mount", try_host_mount),
+    ("have --tmpfs or --shm-size", try_memory_mounts),
     ("be resized", try_resize),
     ("take a merge", try_merge),
     ("have ready instances", try_ready_instance),
@@ -125,6 +126,19 @@ fn try_mounted_image(column: &Column) -> Outcome {
         "b",
         "cmp /tools/etc/passwd /etc/passwd && ! touch /tools/new",
     );
+    Ok(warnings)
+}
+
+fn try_memory_mounts(column: &Column) -> Outcome {
+    let options =
+        "--tmpfs /scratch:size=1m --shm-size 2m --ulimit nofile=99 --add-host db:10.0.0.5";
+    let warnings = column.create("b", options)?;
+    column.run("b", "echo kept >/scratch/note");
+    column.host.kill_and_restore("b");
+    let look = "cat /scratch/note; stat -fc %b /scratch /dev/shm; ulimit -Hn; getent hosts db";
+    let seen = column.run("b", look);
+    let seen = Vec::from_iter(seen.split_whitespace());
+    assert_eq!(seen, ["kept", "256", "512", "99", "10.0.0.5", "db"]);
     Ok(warnings)
 }
 

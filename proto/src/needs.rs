@@ -21,6 +21,7 @@ pub const BUILT_IN: &[&str] = &[
     GROUP_RESIZE,
     MODEL_SERVERS,
     LATE_RULES,
+    CONTAINER_SETTINGS,
 ];
 /// The host filters a sandbox's traffic, and keeps its ledger of writes.
 pub const EGRESS: &str = "tidepool.egress";
@@ -30,6 +31,8 @@ pub const REPEATABLE_WRITES: &str = "tidepool.repeatable-writes";
 pub const MODEL_SERVERS: &str = "tidepool.model-servers";
 /// The host filters a sandbox that has got its first rules after its creation.
 pub const LATE_RULES: &str = "tidepool.late-rules";
+/// The host applies ulimits, the tmpfs of a plain container, and the removal after a main command.
+pub const CONTAINER_SETTINGS: &str = "tidepool.container-settings";
 /// The host applies the quotas and grants of a sandbox's team.
 pub const TEAMS: &str = "tidepool.teams";
 /// The host reports its load, and moves its sandboxes by itself while it is draining.

@@ -13,6 +13,7 @@
 //! - [`compare`]: a third one, which compares what a program sees with and without restores
 //! - [`ranges`]: a fourth one, which changes parts of large files
 //! - [`touches`]: a fifth one, which touches a ticking server whose dump turns may keep
+//! - [`volumes`]: a sixth one, which takes names from files that several services mount or hold
 //!
 //! A change is missed if:
 //!
@@ -41,3 +42,4 @@ mod sandbox;
 pub mod script;
 pub mod touches;
 pub mod truth;
+pub mod volumes;

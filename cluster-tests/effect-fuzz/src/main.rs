@@ -12,7 +12,7 @@ use tidepool_effect_fuzz::breaks::Break;
 use tidepool_effect_fuzz::compare::AREAS;
 use tidepool_effect_fuzz::recover::inside;
 use tidepool_effect_fuzz::run::{Counts, Miss, Options, run_seed};
-use tidepool_effect_fuzz::{child, compare, outside, ranges, recover, touches};
+use tidepool_effect_fuzz::{child, compare, outside, ranges, recover, touches, volumes};
 use tidepool_inspector::{Inspector, InspectorOptions, ProbeSet};
 use tidepool_inspector_testing::is_inside;
 
@@ -62,6 +62,19 @@ enum Mode {
     /// Touch a ticking server in every way, in a sandbox that skips untouched servers, and restore
     /// it. Needs root, eBPF, runc and CRIU.
     Touches(TouchesArguments),
+    /// Replace, move and remove files that the services of a group mount or hold, and restore the
+    /// group. Needs root, runc and CRIU. Prints one line of JSON at the end.
+    Volumes(VolumesArguments),
+}
+
+#[derive(Debug, clap::Args)]
+struct VolumesArguments {
+    /// Range of seeds, each run in new groups.
+    #[arg(long, value_parser = parse_seeds, default_value = "0..40")]
+    seeds: Range<u64>,
+    /// Number of turns of each seed.
+    #[arg(long, default_value_t = 25)]
+    turns: u64,
 }
 
 #[derive(Debug, clap::Args)]
@@ -177,6 +190,7 @@ fn main() -> ExitCode {
         Some(Mode::Compare(compare)) => run_compare(compare),
         Some(Mode::Ranges(ranges)) => run_ranges(ranges),
         Some(Mode::Touches(touches)) => run_touches(touches),
+        Some(Mode::Volumes(volumes)) => run_volumes(volumes),
         None => fuzz(&arguments),
     };
     match found {
@@ -243,6 +257,15 @@ fn run_compare(arguments: &CompareArguments) -> Result<u64> {
     } else {
         println!("{} findings in {} turns", counts.findings, counts.turns);
     }
+    Ok(counts.findings)
+}
+
+/// Runs the fuzzer of shared volumes. Returns the number of findings.
+fn run_volumes(arguments: &VolumesArguments) -> Result<u64> {
+    stop_on_signals(&recover::STOP)?;
+    let report = |finding: &str| println!("FOUND: {finding}");
+    let counts = volumes::run(arguments.seeds.clone(), arguments.turns, report)?;
+    println!("{}", serde_json::to_value(&counts)?);
     Ok(counts.findings)
 }
 

@@ -75,6 +75,15 @@ fn no_touch_of_a_ticking_server_keeps_its_dump() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn services_keep_the_files_that_lose_their_names_in_shared_volumes() -> Result<()> {
+    let seeds = if is_long_run() { "0..40" } else { "0..1" };
+    let run = run_fuzzer(&["volumes", "--seeds", seeds], "findings")?;
+    ensure!(run.found_nothing, "{}", run.text);
+    ensure!(run.counts["restores_of_lost_files"] != 0, "{}", run.counts);
+    Ok(())
+}
+
 fn run_compare(arguments: &[&str]) -> Result<FuzzerRun> {
     run_fuzzer(&[&["compare", "--json"], arguments].concat(), "findings")
 }

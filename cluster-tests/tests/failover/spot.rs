@@ -83,6 +83,10 @@ fn spot_host_has_only_a_hosts_rights_and_evacuates_at_the_notice_of_each_cloud()
         assert_ne!(spot.cli(request).code, 0, "{request:?}");
     }
 
+    // The drain of an operator outlasts the notice, whose note is gone then.
+    fleet.host(0).cli(["host", "drain", "host-1"]).json();
+    assert!(!spot.state().join("noticed").exists());
+
     // A new boot ends the drain, even if the cloud does not answer.
     fleet.kill_machine(1);
     drop(imitation);

@@ -2,6 +2,7 @@
 
 mod changes;
 mod connections;
+mod programs;
 mod services;
 
 use std::path::Path;

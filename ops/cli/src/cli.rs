@@ -36,6 +36,7 @@ use crate::commands::top::TopArgs;
 use crate::commands::transaction::TransactionCommand;
 use crate::commands::turn::TurnCommand;
 use crate::commands::volume::{self, VolumeCommand};
+use crate::commands::wait::{self, WaitArgs};
 use crate::commands::write::WriteCommand;
 use crate::exec::ExecArgs;
 use crate::help;
@@ -138,6 +139,9 @@ pub(crate) enum Command {
     /// Show the output of a sandbox's commands and background servers
     #[command(after_help = logs::AFTER_HELP)]
     Logs(LogsArgs),
+    /// Wait for the command of `run -d`, and print its exit code
+    #[command(after_help = wait::AFTER_HELP)]
+    Wait(WaitArgs),
     /// Forward a local port to a server in a sandbox
     #[command(after_help = help::PORT_AFTER)]
     Port(PortArgs),

@@ -210,7 +210,8 @@ With --image or --agent, the command is an agent. The agent reaches its model th
 which checkpoints the sandbox at each request.
 
 Without --rm, the sandbox keeps running when the command ends. To attach to the same command again,
-even after a restore, repeat this command with the same --name and --key.
+even after a restore, repeat this command with the same --name and --key. After -d, `tidepool ps`
+shows the command's exit code, and `tidepool wait` waits for it.
 
 Examples:
   tidepool run -it --rm debian:12 bash

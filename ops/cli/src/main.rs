@@ -87,13 +87,14 @@ async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
     if let Some(team) = team.as_ref().filter(|_| !names_team) {
         client = client.for_team(team).await?;
     }
+    let (socket, hosts) = (&cli.global.socket, &cli.global.hosts);
+    let options = commands::ssh::list_proxy_options(socket, hosts, team.as_deref());
     // `exec` and `run` handle signals themselves, to forward Ctrl-C to their command.
     match cli.command {
         Command::Exec(args) => return exec::run(&client, ui, args).await,
-        Command::Run(args) => return commands::run::run(*args, &client, ui).await,
+        Command::Run(args) => return commands::run::run(*args, &options, &client, ui).await,
+        Command::Wait(args) => return commands::wait::run(args, &client, ui).await,
         Command::Ssh(args) => {
-            let (socket, hosts) = (&cli.global.socket, &cli.global.hosts);
-            let options = commands::ssh::list_proxy_options(socket, hosts, team.as_deref());
             let done = commands::ssh::run(args, &options, &client, ui).await;
             return done.map(|()| 0);
         }
@@ -161,7 +162,7 @@ async fn dispatch(
             clap_complete::generate(shell, &mut Cli::command(), "tidepool", &mut script);
             ui.print_data(&script)
         }
-        Command::Exec(_) | Command::Run(_) | Command::Ssh(_) => {
+        Command::Exec(_) | Command::Run(_) | Command::Ssh(_) | Command::Wait(_) => {
             Err(Failure::failed("exec does not run through dispatch"))
         }
     }

@@ -1,10 +1,13 @@
 """Fixtures and settings that pytest gives to all tests here."""
 
 import os
+import subprocess
 import tempfile
+from pathlib import Path
 
 import pytest
 from cluster import IMAGE
+from docker_engine import BASE, pack_base, run_docker
 
 from tidepool import AsyncClient, Client
 
@@ -44,3 +47,13 @@ async def async_client():
 def sandbox(client):
     with client.create(IMAGE, cwd="/code") as sandbox:
         yield sandbox
+
+
+@pytest.fixture(scope="session")
+def docker():
+    """A Docker engine, which shares the image `BASE` with the cluster."""
+    with tempfile.TemporaryDirectory() as directory, run_docker(Path(directory)) as docker:
+        base = pack_base(Path(directory))
+        docker.import_base(base)
+        subprocess.check_output(["tidepool", "image", "import", BASE, base, "--replace"])
+        yield docker

@@ -22,7 +22,12 @@ OF_GATEWAYS = "the E2B gateway keeps its state there; programs have labels"
 PLACES = {
     "CreateSandbox": (
         Client.create,
-        {"accept_older": 'if_unrestorable="older" says the same', "annotation": OF_GATEWAYS},
+        {
+            "accept_older": 'if_unrestorable="older" says the same',
+            "annotation": OF_GATEWAYS,
+            "main_key": "the handle of `start` tells the end of a command",
+            "remove_after_main": "a `with` block or `ttl` removes a sandbox",
+        },
     ),
     "ExecRequest": (
         Sandbox.start,

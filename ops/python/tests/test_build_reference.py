@@ -9,13 +9,11 @@ import os
 import stat
 import subprocess
 import tarfile
-import tempfile
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from buildkit import BASE, BuildKit, pack_base, run_buildkit
+from docker_engine import BASE, Docker
 from dockerfiles import Generator
 
 from tidepool import Client
@@ -39,15 +37,6 @@ RUN --mount=from=generated,target=/image cd /image \\
     && find . -type f -exec md5sum {{}} + -exec stat -c '%n has %h names' {{}} + \\
     && find . -type l -exec stat -c %N {{}} +
 """
-
-
-@pytest.fixture(scope="module")
-def buildkit() -> Iterator[BuildKit]:
-    with tempfile.TemporaryDirectory() as directory, run_buildkit(Path(directory)) as buildkit:
-        base = pack_base(Path(directory))
-        buildkit.import_base(base)
-        run_tidepool("image", "import", BASE, base, "--replace")
-        yield buildkit
 
 
 def run_tidepool(*arguments: str | Path) -> str:
@@ -82,7 +71,7 @@ def list_image(client: Client, directory: Path) -> set[str]:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_image_equals_that_of_buildkit(
-    client: Client, buildkit: BuildKit, tmp_path: Path, seed: int
+    client: Client, docker: Docker, tmp_path: Path, seed: int
 ) -> None:
     generator, context = Generator(seed), tmp_path / f"context-{seed}"
     generator.write_context(context)
@@ -93,7 +82,7 @@ def test_image_equals_that_of_buildkit(
     (tmp_path / "key").write_text("open sesame")
     options = [f"--build-arg={name}={value}" for name, value in args.items()]
     options.append(f"--secret=id=key,src={tmp_path}/key")
-    expected = buildkit.build(context, options, tmp_path / "files.tar")
+    expected = docker.build(context, options, tmp_path / "files.tar")
     assert isinstance(expected, dict), expected
 
     # Each client has its own code for `.dockerignore`.

@@ -123,17 +123,32 @@ def test_host_reads_none_of_its_own_files_and_variables(client: Client, tmp_path
 
 @pytest.mark.parametrize(
     ("source", "words"),
-    [("pipe", "a pipe or a device"), ("gone", "does not exist"), ("large", "at most 64 MiB")],
+    [("pipe", "a pipe or a device"), ("gone", "does not exist")],
 )
 def test_bind_that_cannot_be_copied_is_named(
     client: Client, tmp_path: Path, source: str, words: str
 ) -> None:
     os.mkfifo(tmp_path / "pipe")
-    with (tmp_path / "large").open("wb") as file:
-        file.truncate(65 << 20)
     mount = f"{{type: bind, source: {source}, target: /x}}"
     (tmp_path / "compose.yaml").write_text(
         f"services: {{a: {{image: {IMAGE}, volumes: [{mount}]}}}}"
     )
     with pytest.raises(InvalidError, match=f"{source}.*{words}"):
         client.create(client.read_compose(tmp_path))
+
+
+def test_bind_may_be_as_large_as_the_disk(client: Client, tmp_path: Path) -> None:
+    with (tmp_path / "large").open("wb") as file:
+        file.seek(65 << 20)
+        file.write(b"end")
+    os.chown(tmp_path / "large", 7, 8)
+    (tmp_path / "compose.yaml").write_text(
+        f"services: {{a: {{image: {IMAGE}, volumes: ['.:/x']}}}}"
+    )
+    command = ["tidepool", "--socket", SOCKETS[0], "sandbox", "create", "large", "--compose=."]
+    subprocess.run(command, cwd=tmp_path, check=True)
+    with client.get("large") as first, client.create(client.read_compose(tmp_path)) as second:
+        for group in [first, second]:
+            assert group.exec("stat -c %u:%g /x/large; tail -c 3 /x/large").text == "7:8\nend"
+    with pytest.raises(InvalidError, match="binds have 66 MiB, and the disk has 32 MiB"):
+        client.create(client.read_compose(tmp_path), disk_bytes=32 << 20)

@@ -36,7 +36,7 @@ MAX_TTL_S = (1 << 32) - 1
 STRICT_FIELDS = {"needs", "egress", "sleep_after_s", "isolation", "host"}
 STRICT_FIELDS |= {"ttl_s", "on_expiry", "labels", "group", "volumes", "image_mounts"}
 STRICT_FIELDS |= {"if_unrestorable", "require_processes", "nested_namespaces", "private_networks"}
-STRICT_FIELDS |= {"model_at"}
+STRICT_FIELDS |= {"model_at", "shm_bytes", "tmpfs", "ulimits", "extra_hosts"}
 
 
 class FileContent:
@@ -139,6 +139,10 @@ class AsyncClient:
         agent: str | None = None,
         model_urls: Mapping[str, str] | None = None,
         model_at: Sequence[str] = (),
+        shm_bytes: int | None = None,
+        tmpfs: Mapping[str, int | None] | None = None,
+        ulimits: Mapping[str, tuple[int, int]] | None = None,
+        extra_hosts: Mapping[str, str] | None = None,
     ) -> AsyncSandbox:
         """Starts a sandbox. `cwd`, `env` and `user` are the defaults of its commands.
 
@@ -182,6 +186,10 @@ class AsyncClient:
         `model_at` names model servers as HOST or HOST:PORT. The sandbox can reach them, even at
         private addresses, and each step that an agent inside sends there ends a turn.
 
+        `shm_bytes` is the size of `/dev/shm`. `tmpfs` has the size of a directory in memory for
+        each path, or None. `ulimits` has a soft and a hard limit for names such as "nofile", with
+        -1 for no limit. `extra_hosts` has an address for each further name of `/etc/hosts`.
+
         `mounts` has a directory of the host for each path, read-only if it ends in `:ro`.
         `private_networks`, `nested_namespaces`, `agent` and `model_urls` are the options of
         `tidepool sandbox create` with these names.
@@ -200,7 +208,7 @@ class AsyncClient:
         }
         if isinstance(image, Project):
             project = await self.provide_images(image)
-            request |= {"image": "", "group": await asyncio.to_thread(build_group, project)}
+            request |= {"image": "", "group": await build_group(self._api, project)}
         if cpus is not None:
             request["cpu_millis"] = round(cpus * 1000)
         if durability != "committed":
@@ -238,6 +246,10 @@ class AsyncClient:
             "nested_namespaces": nested_namespaces,
             "agent": agent,
             "model_urls": dict(model_urls or {}),
+            "shm_bytes": shm_bytes,
+            "tmpfs": [{"target": path, "size_bytes": size} for path, size in (tmpfs or {}).items()],
+            "ulimits": {name: {"soft": s, "hard": h} for name, (s, h) in (ulimits or {}).items()},
+            "extra_hosts": dict(extra_hosts or {}),
             "model_at": [model_at] if isinstance(model_at, str) else list(model_at),
         }
         request |= {option: value for option, value in further.items() if value}

@@ -3,18 +3,25 @@
 The rules are those of `copies.rs` and `links.rs` in `ops/cli/src/commands/compose`.
 """
 
-import io
+import asyncio
+import hashlib
 import logging
 import tarfile
+import tempfile
 from base64 import b64encode
 from copy import deepcopy
+from contextlib import suppress
 from pathlib import Path
+from typing import IO
 
-from .errors import InvalidError
+from .api import Api, Retry, read_result
+from .errors import InvalidError, NotFoundError
+from .files import read_chunks
 from .projects import Project
 from .records import Json
 
 ENTRY = "content"
+# A creation has room for so many bytes of archives. Further copies are uploaded before it.
 MAX_BYTES = 64 << 20
 # The highest user or group id in a sandbox. Root gets the files of higher ids.
 MAX_ID = 65535
@@ -22,19 +29,41 @@ MAX_ID = 65535
 log = logging.getLogger("tidepool")
 
 
-def build_group(project: Project) -> Json:
+async def build_group(api: Api, project: Project) -> Json:
     """Returns the group of a creation, with the provided images and with the copies."""
     archives: dict[str, Json] = {}
     group, limit = deepcopy(project.group), MAX_BYTES
     for copy in join_linked_copies(group, deepcopy(project.copies)):
-        packed = pack_copy(Path(copy["path"]), copy["mounted"], limit)
-        archives[copy["volume"]] = {"archive": b64encode(packed).decode()}
-        limit -= len(packed)
+        with tempfile.TemporaryFile() as tar:
+            size = await asyncio.to_thread(pack_copy, Path(copy["path"]), copy["mounted"], tar)
+            if size <= limit:
+                archives[copy["volume"]] = {"archive": b64encode(tar.read()).decode()}
+                limit -= size
+            else:
+                archives[copy["volume"]] = {"context": await upload_copy(api, tar)}
     services, volumes = group["services"], group.get("volumes", [])
     return group | {
         "services": [one | {"image": project.provided[one["name"]]} for one in services],
         "volumes": [one | archives.get(one["name"], {}) for one in volumes],
     }
+
+
+async def upload_copy(api: Api, tar: IO[bytes]) -> str:
+    """The same files get the same key, so that a retry is the same request and uploads nothing."""
+    digest = hashlib.sha256()
+    async for chunk in read_chunks(tar):
+        digest.update(chunk)
+    query = {"key": f"bind-{digest.hexdigest()}"}
+    with suppress(NotFoundError):
+        await api.call("GET", "builds/context", params=query)
+        return query["key"]
+    retry = Retry(api, "")
+    while True:
+        async with retry:
+            upload = api.open("PUT", "builds/context", params=query, content=read_chunks(tar))
+            async with upload as response:
+                await read_result(response)
+            return query["key"]
 
 
 def join_linked_copies(group: Json, copies: list[Json]) -> list[Json]:
@@ -80,15 +109,11 @@ def list_missing(top: Path, mounted: dict[str, bool]) -> list[Path]:
     return sorted(missing)
 
 
-def pack_copy(top: Path, mounted: dict[str, bool], limit: int) -> bytes:
-    missing, archive = list_missing(top, mounted), io.BytesIO()
+def pack_copy(top: Path, mounted: dict[str, bool], archive: IO[bytes]) -> int:
+    """Writes a tar, goes back to its beginning, and returns its size."""
+    missing = list_missing(top, mounted)
 
     def check_member(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
-        if archive.tell() + member.size > limit:
-            raise InvalidError(
-                f"cannot copy {top}: the binds of a project have at most {MAX_BYTES >> 20} MiB; "
-                "put large files into an image"
-            )
         if member.isdev():
             log.warning("%r of %s is a pipe or a device, and is not copied", member.name, top)
             return None
@@ -102,4 +127,6 @@ def pack_copy(top: Path, mounted: dict[str, bool], limit: int) -> bytes:
             directory = tarfile.TarInfo(str(ENTRY / below))
             directory.type, directory.mode = tarfile.DIRTYPE, 0o755
             tar.addfile(directory)
-    return archive.getvalue()
+    size = archive.tell()
+    archive.seek(0)
+    return size

@@ -20,6 +20,7 @@ OVERRIDE_NAMES = [
     f"{stem}.override.{end}" for stem in ["compose", "docker-compose"] for end in ["yml", "yaml"]
 ]
 IMPLIED_VARIABLES = {"COMPOSE_PROFILES", "COMPOSE_PROJECT_NAME", "HOME"}
+ALL_FIELDS = {"newer_fields": "true"}
 WORD = re.compile(r"\w+", re.ASCII)
 
 Paths = str | Path | Sequence[str | Path]
@@ -106,7 +107,7 @@ async def read_project(
         chosen = select_variables(contents, os.environ if variables is None else variables)
         try:
             body = request | {"contents": contents, "variables": chosen}
-            reading = await api.call("POST", "compose/read", json=body)
+            reading = await api.call("POST", "compose/read", params=ALL_FIELDS, json=body)
         except NotFoundError as error:
             raise NotFoundError("Compose files need a host of 0.5 or newer") from error
         if project := reading.get("project"):

@@ -58,6 +58,8 @@ class ImageInfo:
     start_interval_ms: int | None = None
     """That field of its `HEALTHCHECK`."""
     stop_signal: str | None = None
+    volumes: list[str] | None = field(default=None, hash=False)
+    """The paths of its `VOLUME`s."""
 
 
 OnExpiry = Literal["sleep", "remove"]
@@ -157,6 +159,8 @@ class SandboxInfo:
     services: tuple[Json, ...] = detail(())
     waiting_writes: tuple[WriteInfo, ...] = detail(())
     activity: Json | None = detail(None)
+    main_command: Json | None = detail(None)
+    """The key and the exit code of the command of `tidepool run -d`."""
 
     @property
     def is_asleep(self) -> bool:

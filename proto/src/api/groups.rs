@@ -4,6 +4,7 @@
 //! container by their field `service`.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -16,6 +17,45 @@ pub const MAX_SERVICES: usize = 16;
 pub const MAX_GROUP_VOLUMES: usize = 64;
 /// The most bytes of all archives of a group's volumes together, before base64.
 pub const MAX_GROUP_ARCHIVE_BYTES: usize = 64 << 20;
+
+/// Stands for Docker's `host-gateway`. The address is reserved, so it leads nowhere.
+pub const NOWHERE: Ipv4Addr = Ipv4Addr::new(240, 0, 0, 1);
+/// The capabilities of every container, here as under Docker.
+pub const CAPABILITIES: [&str; 14] = [
+    "AUDIT_WRITE",
+    "CHOWN",
+    "DAC_OVERRIDE",
+    "FOWNER",
+    "FSETID",
+    "KILL",
+    "MKNOD",
+    "NET_BIND_SERVICE",
+    "NET_RAW",
+    "SETFCAP",
+    "SETGID",
+    "SETPCAP",
+    "SETUID",
+    "SYS_CHROOT",
+];
+/// The names of resource limits, in the order of their numbers on Linux.
+pub const ULIMITS: [&str; 16] = [
+    "cpu",
+    "fsize",
+    "data",
+    "stack",
+    "core",
+    "rss",
+    "nproc",
+    "nofile",
+    "memlock",
+    "as",
+    "locks",
+    "sigpending",
+    "msgqueue",
+    "nice",
+    "rtprio",
+    "rttime",
+];
 
 /// The containers of a sandbox. They share one host, one disk, one turn and one checkpoint.
 ///
@@ -120,6 +160,21 @@ pub struct Service {
     pub mounts: Vec<ServiceMount>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tmpfs: Vec<TmpfsMount>,
+    /// The resource limits of its program and of its commands, by names such as `nofile`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub ulimits: BTreeMap<String, Ulimit>,
+    /// Shares the `VOLUME`s of the images of these services, each written as `NAME` or `NAME:ro`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub image_volumes_from: Vec<String>,
+}
+
+/// A resource limit of processes, where -1 stands for no limit. A limit above that of the host's
+/// sandboxes is lowered to that limit, with a warning.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Ulimit {
+    pub soft: i64,
+    pub hard: i64,
 }
 
 /// A command that tells whether a service is ready. An absent value comes from the check of the
@@ -242,6 +297,10 @@ pub struct GroupVolume {
     /// the dependencies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive: Option<String>,
+    /// In place of `archive`: the key of such a tar at `/v1/builds/context`. It may be as large as
+    /// the sandbox's disk.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub context: Option<String>,
 }
 
 /// A volume of the group, or a part of it, at a path of a service.

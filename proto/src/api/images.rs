@@ -136,6 +136,9 @@ pub struct ImageConfig {
     /// Its `STOPSIGNAL`, such as `SIGINT`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stop_signal: String,
+    /// The paths of its `VOLUME`s.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
 }
 
 /// An image.
@@ -180,6 +183,9 @@ pub struct ImageInfo {
     /// Its `STOPSIGNAL`, such as `SIGINT`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub stop_signal: String,
+    /// The paths of its `VOLUME`s. They count only if another service of a group shares them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
     /// Such as `linux/amd64`, if the image tells.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub platform: String,
@@ -217,6 +223,7 @@ impl ImageInfo {
             health_check: None,
             start_interval_ms: None,
             stop_signal: String::new(),
+            volumes: Vec::new(),
             platform: String::new(),
             digest: String::new(),
             layers: Vec::new(),
@@ -239,6 +246,7 @@ impl ImageInfo {
                 ..check
             }),
             stop_signal: self.stop_signal.clone(),
+            volumes: self.volumes.clone(),
         }
     }
 
@@ -247,6 +255,7 @@ impl ImageInfo {
         Self {
             start_interval_ms: check.and_then(|check| check.start_interval_ms.take()),
             stop_signal: config.stop_signal,
+            volumes: config.volumes,
             env: config.env,
             cwd: config.cwd,
             user: config.user,

@@ -20,6 +20,7 @@ pub struct LogQuery {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since_ms: Option<u64>,
     /// Only the output of the command with this key, and of the processes that it has started.
+    /// `entrypoint` also stands for the key of a main command.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// Only the output of the program of this service of a group. Its key is `service:NAME`.
@@ -41,6 +42,10 @@ pub struct LogPage {
     pub next: String,
     /// The sandbox was stopped or killed, so no output follows until a user restores it.
     pub is_stopped: bool,
+    /// The main command of the sandbox has ended, and this page reaches the end of its output. It
+    /// is false if the request asks for the output of another command.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_main_ended: bool,
     /// Sentences for people about output that the page lacks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::egress::{EgressPolicy, WriteInfo};
-use super::groups::{Group, ServiceInfo};
+use super::groups::{Group, ServiceInfo, TmpfsMount, Ulimit};
 use super::volumes::{AttachedVolume, ImageMount, VolumeMount};
 use super::{Lifetime, OnExpiry, is_zero};
 use crate::ids::{CheckpointId, DomainId, Epoch, SandboxId, TurnNo};
@@ -26,6 +26,14 @@ pub struct CreateSandbox {
     /// Starts the image's entrypoint and command, as the background command `entrypoint`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub run_entrypoint: bool,
+    /// The key of a background command that the client starts next, as `tidepool run -d` does. The
+    /// description of the sandbox then tells of that command's end.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub main_key: Option<String>,
+    /// Deletes the sandbox with its checkpoints when the command of `main_key` has ended. Send it
+    /// to the strict route.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub remove_after_main: bool,
     /// `KEY=VALUE`, for every exec.
     pub env: Vec<String>,
     /// The working directory of execs. Default: the image's, or `/`.
@@ -39,6 +47,18 @@ pub struct CreateSandbox {
     /// The limit of CPU time in thousandths of a CPU, at least 100. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_millis: Option<u32>,
+    /// The size of `/dev/shm`. Default: 512 MiB. In a group, this and the next three fields apply
+    /// to the default service. Send them to the strict route.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shm_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub tmpfs: Vec<TmpfsMount>,
+    /// The resource limits of its commands, by names such as `nofile`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub ulimits: BTreeMap<String, Ulimit>,
+    /// Further lines of its `/etc/hosts`: IP addresses by their names.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub extra_hosts: BTreeMap<String, String>,
     /// Gives the sandbox access to public addresses through NAT.
     pub network: bool,
     /// With `network`: also to the private networks that the host reaches.
@@ -130,6 +150,26 @@ impl CreateSandbox {
     pub fn has_volumes(&self) -> bool {
         !self.volumes.is_empty() || !self.image_mounts.is_empty()
     }
+
+    /// Returns whether it has `shm_bytes`, `tmpfs`, `ulimits` or `extra_hosts`.
+    pub fn has_container_settings(&self) -> bool {
+        self.shm_bytes.is_some()
+            || !self.tmpfs.is_empty()
+            || !self.ulimits.is_empty()
+            || !self.extra_hosts.is_empty()
+    }
+}
+
+/// The command for which a sandbox was created.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MainCommand {
+    pub key: String,
+    /// Set once it has ended, as a shell would report it. A rollback does not take it back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exit_code: Option<u8>,
+    /// The sandbox is deleted shortly after the end of the command.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removes_sandbox: bool,
 }
 
 /// The boundary between a sandbox and its host.
@@ -235,6 +275,9 @@ pub struct SandboxInfo {
     /// Set for a dead sandbox that only sleeps: the next request that needs it wakes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asleep_since_ms: Option<u64>,
+    /// Set if its creation had a `main_key`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub main_command: Option<MainCommand>,
     /// Absent if it never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lifetime: Option<Lifetime>,
@@ -330,7 +373,8 @@ pub struct SandboxInfo {
     /// has lost its volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<AttachedVolume>,
-    /// A sentence for each of its options that has no effect on its kind of sandbox.
+    /// A sentence for each of its options that has no effect on its kind of sandbox. The result of
+    /// a creation also names the differences from Docker that its programs are going to meet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
     #[serde(default, skip_serializing_if = "Activity::is_empty")]

@@ -52,6 +52,10 @@ pub struct Service {
     pub extra_hosts: BTreeMap<String, String>,
     pub mounts: Vec<Mount>,
     pub tmpfs: Vec<Tmpfs>,
+    /// The soft and the hard value of each resource limit.
+    pub ulimits: BTreeMap<String, [i64; 2]>,
+    /// Its entries are `SERVICE[:MODE]`. `mounts` has their volumes, but not those of their images.
+    pub volumes_from: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -44,6 +44,7 @@ pub enum Instruction {
     Workdir(String),
     User(String),
     StopSignal(String),
+    Volume(Vec<String>),
     Shell(Vec<String>),
     Cmd(Program),
     Entrypoint(Program),
@@ -221,7 +222,12 @@ fn parse_line(line: LogicalLine, escape: char) -> Result<Line> {
             flags.0.clear();
             Instruction::StopSignal(text.into())
         }
-        "EXPOSE" | "MAINTAINER" | "VOLUME" => {
+        "VOLUME" => {
+            flags.0.clear();
+            let words = || text.split_whitespace().map(String::from).collect();
+            Instruction::Volume(parse_list(text).ok().flatten().unwrap_or_else(words))
+        }
+        "EXPOSE" | "MAINTAINER" => {
             flags.0.clear();
             Instruction::WithoutEffect
         }

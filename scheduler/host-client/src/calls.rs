@@ -9,7 +9,7 @@ use tidepool_proto::NodeId;
 use tidepool_proto::api::backup::*;
 use tidepool_proto::api::certificates::*;
 use tidepool_proto::api::changes::*;
-use tidepool_proto::api::compose::{ComposeReading, ReadCompose};
+use tidepool_proto::api::compose::{ComposeQuery, ComposeReading, ReadCompose};
 use tidepool_proto::api::egress::*;
 use tidepool_proto::api::egress_change::EgressChange;
 use tidepool_proto::api::events::{EventLine, EventPage, EventRange, FollowEvents};
@@ -159,6 +159,8 @@ pub fn create_sandbox(request: &CreateSandbox) -> Call<SandboxInfo> {
         && request.on_expiry.is_none()
         && request.labels.is_empty()
         && !request.has_volumes()
+        && !request.has_container_settings()
+        && !request.remove_after_main
     {
         &["sandboxes"]
     } else {
@@ -419,7 +421,11 @@ pub fn prune_builds(request: &PruneBuilds) -> Call<PrunedBuilds> {
 }
 
 pub fn read_compose(request: &ReadCompose) -> Call<ComposeReading> {
-    post(&["compose", "read"]).json(request).document()
+    let query = ComposeQuery { newer_fields: true };
+    post(&["compose", "read"])
+        .query(&query)
+        .json(request)
+        .document()
 }
 
 // Commands

@@ -1,5 +1,6 @@
 //! Gives the result of `scheduler/compose` the types of the API. `api/compose.rs` calls it.
 
+use std::mem::take;
 use std::time::Duration;
 
 use base64::Engine;
@@ -11,7 +12,7 @@ use tidepool_proto::api::{BuildImage, BuildSecret};
 
 use crate::error::{Context, HostError, Result};
 
-pub(crate) fn read_project(request: ReadCompose) -> Result<ComposeReading> {
+pub(crate) fn read_project(request: ReadCompose, query: ComposeQuery) -> Result<ComposeReading> {
     let input = Input {
         files: request.files,
         directory: request.directory,
@@ -21,15 +22,42 @@ pub(crate) fn read_project(request: ReadCompose) -> Result<ComposeReading> {
         contents: request.contents,
     };
     match read::read_project(&input) {
-        Ok(project) => Ok(ComposeReading::Complete {
-            project: Box::new(convert_project(project)?),
-        }),
+        Ok(project) => {
+            let mut project = Box::new(convert_project(project)?);
+            if !query.newer_fields {
+                drop_newer_fields(&mut project);
+            }
+            Ok(ComposeReading::Complete { project })
+        }
         Err(ComposeError::NeedsFile(path)) => Ok(ComposeReading::NeedsFiles { paths: vec![path] }),
         Err(e @ ComposeError::Unsupported(_)) => {
             Err(HostError::invalid(format!("{:.300}: {e}", input.files[0])))
         }
         Err(ComposeError::Invalid(text)) => Err(HostError::invalid(text)),
     }
+}
+
+/// Leaves out the fields that the command line of release 0.5 refuses.
+fn drop_newer_fields(project: &mut ComposeProject) {
+    let mut keys =
+        Vec::from_iter(take(&mut project.group.quick_checks).then(|| "x-quick-checks".into()));
+    for service in &mut project.group.services {
+        let check = service.health_check.as_mut();
+        let interval = check.and_then(|check| check.start_interval_ms.take());
+        for (key, is_set) in [
+            ("healthcheck.start_interval", interval.is_some()),
+            ("ulimits", !take(&mut service.ulimits).is_empty()),
+        ] {
+            keys.extend(is_set.then(|| format!("services.{}.{key}", service.name)));
+        }
+        if !take(&mut service.image_volumes_from).is_empty() {
+            let why = "shares the VOLUME of an image only for a client of release 0.6";
+            (project.warnings).push(format!("services.{}.volumes_from {why}", service.name));
+        }
+    }
+    let describe = |key| format!("{key} has no effect: it needs a client of release 0.6");
+    project.warnings.extend(keys.iter().map(describe));
+    project.ignored.extend(keys);
 }
 
 fn convert_project(project: Project) -> Result<ComposeProject> {
@@ -60,7 +88,11 @@ fn convert_project(project: Project) -> Result<ComposeProject> {
                 gid,
             } => Some(pack_file(&text, mode, uid, gid)?),
         };
-        volumes.push(GroupVolume { name, archive });
+        volumes.push(GroupVolume {
+            name,
+            archive,
+            context: None,
+        });
     }
     let networks = project.networks.into_iter();
     Ok(ComposeProject {
@@ -167,6 +199,7 @@ fn convert_service(service: read::Service) -> Service {
         size_bytes: mount.size_bytes,
         mode: mount.mode,
     };
+    let convert_ulimit = |(name, [soft, hard]): (String, [i64; 2])| (name, Ulimit { soft, hard });
     Service {
         name: service.name,
         image: service.image.unwrap_or_default(),
@@ -196,6 +229,8 @@ fn convert_service(service: read::Service) -> Service {
         extra_hosts: service.extra_hosts,
         mounts: service.mounts.into_iter().map(convert_mount).collect(),
         tmpfs: service.tmpfs.into_iter().map(convert_tmpfs).collect(),
+        ulimits: service.ulimits.into_iter().map(convert_ulimit).collect(),
+        image_volumes_from: service.volumes_from,
     }
 }
 

@@ -10,6 +10,9 @@ pub(crate) const FILE_JOB_PREFIX: &str = "(file-job)";
 /// The id of the job that runs the program of a service. No command can have it.
 pub(crate) const SERVICE_JOB: &str = "(file-job).service";
 
+/// The key of the command that runs the entrypoint of an image, so that it starts once.
+pub(crate) const ENTRYPOINT_KEY: &str = "entrypoint";
+
 pub(crate) fn is_file_job(id: &str) -> bool {
     id.starts_with(FILE_JOB_PREFIX)
 }

@@ -36,9 +36,17 @@ pub const SHIELD_CAPABILITY_NAME: &str = "CAP_WAKE_ALARM";
 /// In the variables of a request, this makes the job last until its output streams close, and its
 /// time limit kill only its first process. It is a variable because older inits ignore those.
 pub const END_WITH_STREAMS: &str = "TIDEPOOL_JOB_END=streams";
-/// In the variables of a request, this starts the job as BuildKit would: without defaults for
+/// In the variables of a request, this starts the job as Docker would: without defaults for
 /// `USER` and `LOGNAME`, and with its own group among the supplementary ones.
 pub const WITHOUT_LOGIN: &str = "TIDEPOOL_JOB_LOGIN=no";
+/// In the variables of a request, this makes the job the program of a service. The job gets the
+/// signals to process 1, and all processes that it has started end with it.
+pub const AS_SERVICE: &str = "TIDEPOOL_JOB_ROLE=service";
+/// Begins each variable of such a request that names a tmpfs. The end of the program empties it.
+pub const TMPFS_PREFIX: &str = "TIDEPOOL_JOB_TMPFS=";
+/// Among the variables of the set-up, this one has the resource limits of jobs, as
+/// `NAME:NUMBER:SOFT:HARD` with commas between them. `NUMBER` is that of `setrlimit`.
+pub const LIMITS_VARIABLE: &str = "TIDEPOOL_JOB_LIMITS";
 /// Limit of a frame's payload in bytes.
 pub const MAX_FRAME: usize = 4 * 1024 * 1024;
 /// Limit of job output or input in one frame, in bytes.

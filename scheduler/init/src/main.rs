@@ -12,13 +12,18 @@
 
 mod confine;
 mod connection;
+mod differences;
 mod files;
 mod freezes;
 mod input_history;
 mod job;
+mod job_options;
+mod limits;
 mod log;
 mod output_buffer;
 mod parent;
+mod passed_signals;
+mod remains;
 mod server;
 mod service;
 mod spawn;
@@ -53,6 +58,9 @@ fn main() -> ExitCode {
         Some("parent") => parent::run(),
         Some("supervise") => {
             return service::supervise(&Vec::from_iter(std::env::args_os().skip(2)));
+        }
+        Some("differences") => {
+            return differences::print_all(&Vec::from_iter(std::env::args_os().skip(2)));
         }
         Some("end-all") => return service::end_all(),
         _ => {}

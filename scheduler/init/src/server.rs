@@ -4,9 +4,10 @@
 use crate::connection::{Attachment, Connection};
 use crate::freezes::FreezeMeter;
 use crate::job::{Abandoned, Job, MAX_INPUT_BACKLOG, MAX_READS, NeededOffsets, Phase};
+use crate::job_options::{is_service, list_tmpfs};
 use crate::log::Log;
 use crate::spawn::{self, Defaults};
-use crate::sys;
+use crate::{passed_signals, remains, sys};
 use std::io;
 use std::net::TcpListener;
 use std::os::fd::{AsRawFd, RawFd};
@@ -70,6 +71,7 @@ impl Server {
     /// Does all work that is possible now, then waits for more.
     pub(crate) fn run_once(&mut self) -> io::Result<()> {
         self.reap_children();
+        self.pass_signals_on();
         self.accept_connections();
         self.log_abandoned_output();
         self.advance_jobs();
@@ -106,9 +108,22 @@ impl Server {
             }
             let status = sys::reap(pid);
             if let Some(i) = index {
+                let variables = &self.jobs[i].request.env;
+                if is_service(variables) {
+                    remains::end_run(&list_tmpfs(variables));
+                }
                 self.jobs[i].handle_exit(status);
             } else if let Some(job) = self.jobs.iter_mut().find(|j| j.parent == Some(pid)) {
                 job.parent = None;
+            }
+        }
+    }
+
+    fn pass_signals_on(&self) {
+        for signal in passed_signals::take_signals() {
+            let mut running = self.jobs.iter().filter(|job| job.phase == Phase::Running);
+            if let Some(program) = running.find(|job| is_service(&job.request.env)) {
+                passed_signals::pass_on(program.pid, signal);
             }
         }
     }
@@ -306,6 +321,9 @@ impl Server {
                     ErrorKind::TooMany,
                     format!("init keeps {MAX_JOBS} jobs already; forget ended ones"),
                 );
+            }
+            if is_service(&request.env) {
+                passed_signals::collect_signals();
             }
             match spawn::spawn(&request, &self.defaults) {
                 Ok(spawned) => self.jobs.push(Job::new(&request, digest, spawned)),

@@ -3,9 +3,11 @@
 //! `supervise POLICY PROGRAM...` starts a program again and again, also while no daemon runs.
 //! `end-all` kills what a stopped service has left.
 
-use crate::sys;
-use std::ffi::OsString;
+use crate::job_options::{find_user, is_option, list_tmpfs};
+use crate::{remains, sys};
+use std::ffi::{OsStr, OsString};
 use std::io::{self, IsTerminal, Write};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
@@ -15,6 +17,9 @@ const MIN_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// After a run of this length, the pause is short again.
 const GOOD_RUN: Duration = Duration::from_secs(10);
+/// A restart waits at most so long for the end of the last run's processes.
+const MAX_END_TIME: Duration = Duration::from_secs(10);
+const END_POLL: Duration = Duration::from_millis(5);
 /// The exit codes of a shell.
 const EXIT_CANNOT_RUN: u8 = 127;
 const EXIT_SIGNALLED: i32 = 128;
@@ -26,9 +31,13 @@ pub(crate) fn supervise(arguments: &[OsString]) -> ExitCode {
     };
     let mut retries: Option<u64> = policy.to_str().and_then(|count| count.parse().ok());
     let (signals, mut pause) = (block_signals(), MIN_PAUSE);
+    let join =
+        |(name, value): (OsString, OsString)| [name.into_vec(), value.into_vec()].join(&b'=');
+    let mut options = Vec::from_iter(std::env::vars_os().map(join));
+    options.retain(|variable| is_option(variable));
     loop {
         let since = Instant::now();
-        let (code, is_stopped) = match run_once(program, arguments, &signals) {
+        let (code, is_stopped) = match run_once(program, arguments, &options, &signals) {
             Ok(ended) => ended,
             Err(e) => {
                 eprintln!("tidepool: cannot run {}: {e}", program.display());
@@ -47,8 +56,13 @@ pub(crate) fn supervise(arguments: &[OsString]) -> ExitCode {
             let note = format!("tidepool: restarting the program, which ended with code {code}\n");
             let _ = io::stderr().write_all(note.as_bytes());
         }
+        remains::end_run(&list_tmpfs(&options));
         if is_stopped_within(pause, &signals) {
             return ExitCode::from(code);
+        }
+        let until = Instant::now() + MAX_END_TIME;
+        while remains::has_survivors() && Instant::now() < until {
+            std::thread::sleep(END_POLL);
         }
         retries = retries.map(|left| left - 1);
         pause = MAX_PAUSE.min(pause * 2);
@@ -59,6 +73,7 @@ pub(crate) fn supervise(arguments: &[OsString]) -> ExitCode {
 fn run_once(
     program: &OsString,
     arguments: &[OsString],
+    options: &[Vec<u8>],
     signals: &libc::sigset_t,
 ) -> io::Result<(u8, bool)> {
     let mut command = Command::new(program);
@@ -66,24 +81,34 @@ fn run_once(
     if !io::stdin().is_terminal() {
         command.process_group(0);
     }
-    let reset = || {
+    for name in options
+        .iter()
+        .filter_map(|own| own.split(|b| *b == b'=').next())
+    {
+        command.env_remove(OsStr::from_bytes(name));
+    }
+    let user = find_user(options);
+    let reset = move || {
         sys::reset_signals();
-        Ok(())
+        user.map_or(Ok(()), |uid| {
+            // SAFETY: no pointers. `Command::uid` would drop the user's groups.
+            sys::check(unsafe { libc::setuid(uid) }).map(drop)
+        })
     };
     // SAFETY: this process has one thread, and the function only makes system calls.
     let mut child = unsafe { command.args(arguments).pre_exec(reset) }.spawn()?;
     let (pid, mut is_stopped) = (child.id() as libc::pid_t, false);
     loop {
         if let Some(status) = child.try_wait()? {
-            // The next run must not meet the workers of this one.
+            // The program of a host before 0.6 has no mark.
             let _ = sys::kill(-pid, libc::SIGKILL);
             let code = status.code();
             let code = code.unwrap_or_else(|| EXIT_SIGNALLED + status.signal().unwrap_or(0));
             return Ok((code as u8, is_stopped));
         }
-        if let Some(signal) = wait_for_host(signals, None) {
-            is_stopped = true;
-            let _ = sys::kill(pid, signal);
+        if let Some(request) = wait_for_init(signals, None) {
+            is_stopped |= request.is_stop;
+            let _ = sys::kill(pid, request.signal);
         }
     }
 }
@@ -91,7 +116,7 @@ fn run_once(
 fn is_stopped_within(pause: Duration, signals: &libc::sigset_t) -> bool {
     let until = Instant::now() + pause;
     while let Some(left) = until.checked_duration_since(Instant::now()) {
-        if wait_for_host(signals, Some(left)).is_some() {
+        if wait_for_init(signals, Some(left)).is_some_and(|request| request.is_stop) {
             return true;
         }
     }
@@ -108,8 +133,15 @@ fn block_signals() -> libc::sigset_t {
     }
 }
 
-/// Waits for one signal, and returns it if init has sent it for the host.
-fn wait_for_host(signals: &libc::sigset_t, limit: Option<Duration>) -> Option<libc::c_int> {
+/// A signal for the program.
+struct SignalRequest {
+    signal: libc::c_int,
+    /// The host has sent it. Otherwise a process has sent it to process 1.
+    is_stop: bool,
+}
+
+/// Waits for one signal, and returns it if init has sent it.
+fn wait_for_init(signals: &libc::sigset_t, limit: Option<Duration>) -> Option<SignalRequest> {
     // SAFETY: the pointers are to values on this stack, for which zero is valid.
     unsafe {
         let mut info: libc::siginfo_t = std::mem::zeroed();
@@ -121,7 +153,9 @@ fn wait_for_host(signals: &libc::sigset_t, limit: Option<Duration>) -> Option<li
                 libc::sigtimedwait(signals, &raw mut info, &raw const time)
             }
         };
-        (signal > 0 && info.si_code == libc::SI_USER && info.si_pid() == 1).then_some(signal)
+        let is_stop = info.si_code == libc::SI_USER;
+        let is_of_init = (is_stop || info.si_code == libc::SI_QUEUE) && info.si_pid() == 1;
+        (signal > 0 && is_of_init).then_some(SignalRequest { signal, is_stop })
     }
 }
 

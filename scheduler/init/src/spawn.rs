@@ -1,15 +1,17 @@
 //! The start of a job: its user, environment and streams, then fork and exec. `server` calls it.
 
+use crate::job_options::{USER_PREFIX, is_option, is_service};
+use crate::limits::{Limit, list_limits};
 use crate::parent::{self, OWN_PATH};
-use crate::sys;
 use crate::users::{self, Identity};
+use crate::{remains, sys};
 use std::ffi::{CString, OsString};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
+use tidepool_init::WITHOUT_LOGIN;
 use tidepool_init::message::{ErrorKind, SpawnRequest};
-use tidepool_init::{END_WITH_STREAMS, WITHOUT_LOGIN};
 
 const DEFAULT_PATH: &[u8] = b"/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -66,15 +68,17 @@ enum Step {
     Directory = 2,
     Streams = 3,
     Exec = 4,
+    Limits = 5,
 }
 
 /// The wording of each `Step` in error messages, indexed by its number.
-const STEP_TEXTS: [&str; 5] = [
+const STEP_TEXTS: [&str; 6] = [
     "create the session of",
     "set the user of",
     "enter the working directory of",
     "set up the streams of",
     "run",
+    "set the limits of",
 ];
 
 /// A failed step in the child, and its errno.
@@ -156,8 +160,7 @@ fn build_environment(
 ) -> Vec<Vec<u8>> {
     let mut env = Vec::new();
     let given = defaults.env.iter().chain(&request.env);
-    let options = [END_WITH_STREAMS, WITHOUT_LOGIN].map(str::as_bytes);
-    for var in given.filter(|var| !options.contains(&var.as_slice())) {
+    for var in given.filter(|var| !is_option(var)) {
         set_variable(&mut env, var.clone(), true);
     }
     set_variable(&mut env, [b"PATH=", DEFAULT_PATH].concat(), false);
@@ -229,6 +232,8 @@ struct ChildPlan {
     script_arguments: Vec<CString>,
     cwd: CString,
     identity: Identity,
+    limits: Vec<Limit>,
+    is_service: bool,
     streams: [OwnedFd; 3],
     tty: bool,
     start_report: OwnedFd,
@@ -248,12 +253,24 @@ pub(crate) fn spawn(request: &SpawnRequest, defaults: &Defaults) -> Result<Spawn
     if !is_login(request) && !identity.groups.contains(&identity.gid) {
         identity.groups.push(identity.gid);
     }
-    let env = build_environment(defaults, request, &identity);
+    let mut env = build_environment(defaults, request, &identity);
     let cwd = resolve_cwd(request, defaults, &env);
     let no_streams = |e| Refusal::failed(format!("cannot create the streams of the job: {e}"));
     let (start_report, report) = sys::pipe().map_err(no_streams)?;
     let (ours, theirs) = create_streams(request, &identity).map_err(no_streams)?;
     let argv = to_c_strings(&request.argv)?;
+    // The supervisor of a service has the output and the limits of that service.
+    let is_tool = program == OWN_PATH.to_bytes();
+    let supervises = is_tool && request.argv.get(1).is_some_and(|word| word == b"supervise");
+    let is_own_program = is_tool && !supervises;
+    if is_tool {
+        let given = defaults.env.iter().chain(&request.env);
+        env.extend(given.filter(|var| is_option(var)).cloned());
+    }
+    // Only root can end all processes of a run.
+    if supervises && is_service(&request.env) {
+        env.push(format!("{USER_PREFIX}{}", std::mem::take(&mut identity.uid)).into_bytes());
+    }
     let plan = ChildPlan {
         programs: to_c_strings(&find_candidates(program, &env))?,
         script_arguments: argv[1..].to_vec(),
@@ -262,14 +279,13 @@ pub(crate) fn spawn(request: &SpawnRequest, defaults: &Defaults) -> Result<Spawn
         cwd: CString::new(cwd)
             .map_err(|_| Refusal::invalid("the working directory contains a zero byte"))?,
         identity,
+        limits: list_limits(if is_own_program { &[] } else { &defaults.env }),
+        is_service: is_service(&request.env),
         streams: theirs,
         tty: request.tty.is_some(),
         start_report: report,
     };
     let pid = sys::fork().map_err(|e| Refusal::failed(format!("cannot fork: {e}")))?;
-    // The supervisor of a service has the output of that service.
-    let supervises = request.argv.get(1).is_some_and(|word| word == b"supervise");
-    let is_own_program = program == OWN_PATH.to_bytes() && !supervises;
     if pid == 0 {
         if !is_own_program && parent::fork_job() {
             send_report(&plan, PID_MARK, std::process::id() as i32);
@@ -376,6 +392,10 @@ fn start_program(plan: &ChildPlan) -> Result<std::convert::Infallible, (Step, io
         }
         // This runs as root, so a job can start in a directory that its user cannot enter.
         sys::check(libc::chdir(plan.cwd.as_ptr())).map_err(at(Step::Directory))?;
+        if plan.is_service {
+            remains::mark_run().map_err(at(Step::Limits))?;
+        }
+        (plan.limits.iter().try_for_each(Limit::apply)).map_err(at(Step::Limits))?;
         let id = &plan.identity;
         sys::check(libc::setgroups(id.groups.len(), id.groups.as_ptr())).map_err(at(Step::User))?;
         sys::check(libc::setgid(id.gid)).map_err(at(Step::User))?;

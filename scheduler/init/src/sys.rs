@@ -38,7 +38,11 @@ pub(crate) fn detach_stdio() -> io::Result<()> {
 extern "C" fn on_child(_: libc::c_int) {}
 
 /// Ends the sandbox if SIGTERM comes from outside. A machine that shuts down would wait otherwise.
-extern "C" fn on_terminate(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc::c_void) {
+pub(crate) extern "C" fn on_terminate(
+    _: libc::c_int,
+    info: *mut libc::siginfo_t,
+    _: *mut libc::c_void,
+) {
     // SAFETY: the kernel passes a valid `info`, and a handler may call `_exit`.
     unsafe {
         // Only the kernel writes `SI_USER`. It shows senders of outer pid namespaces as pid 0.
@@ -214,6 +218,28 @@ pub(crate) fn reap(pid: libc::pid_t) -> ExitStatus {
     } else {
         ExitStatus::Code(libc::WEXITSTATUS(status))
     }
+}
+
+pub(crate) fn read_limit(resource: libc::__rlimit_resource_t) -> io::Result<libc::rlimit> {
+    let mut limit = libc::rlimit {
+        rlim_cur: 0,
+        rlim_max: 0,
+    };
+    // SAFETY: `limit` outlives the call.
+    check(unsafe { libc::getrlimit(resource, &raw mut limit) }).map(|_| limit)
+}
+
+pub(crate) fn set_limit(
+    resource: libc::__rlimit_resource_t,
+    soft: u64,
+    hard: u64,
+) -> io::Result<()> {
+    let limit = libc::rlimit {
+        rlim_cur: soft,
+        rlim_max: hard,
+    };
+    // SAFETY: `limit` outlives the call.
+    check(unsafe { libc::setrlimit(resource, &raw const limit) }).map(drop)
 }
 
 /// Creates a pipe and returns its read end and its write end.

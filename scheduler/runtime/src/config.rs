@@ -8,12 +8,13 @@ use crate::program_paths::find_program;
 use crate::shortcuts::Shortcuts;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 use tidepool_proto::api::Isolation;
-use tidepool_proto::api::groups::{MAX_SERVICES, TmpfsMount};
+use tidepool_proto::api::groups::{MAX_SERVICES, TmpfsMount, Ulimit};
 use tidepool_scheduler_core::groups::GroupSpec;
 
 const MAX_ENV_BYTES: usize = 32 * 1024;
@@ -217,6 +218,17 @@ pub struct SandboxSpec {
     /// The limit of its CPU time in thousandths of a CPU; if absent, it may use all CPUs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_millis: Option<u32>,
+    /// The size of `/dev/shm`; 512 MiB if absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shm_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub tmpfs: Vec<TmpfsMount>,
+    /// The resource limits of its jobs, by their names.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub ulimits: BTreeMap<String, Ulimit>,
+    /// Further lines of its first `/etc/hosts`: IP addresses by their names.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub extra_hosts: BTreeMap<String, String>,
     /// Its network access.
     pub network: Network,
     /// Whether its traffic ends at the [`crate::Router`], for the host to pass on.
@@ -257,8 +269,6 @@ pub struct MemberSetup {
     pub network: usize,
     /// Its first `/etc/hosts`.
     pub hosts: String,
-    pub shm_bytes: Option<u64>,
-    pub tmpfs: Vec<TmpfsMount>,
 }
 
 impl SandboxSpec {
@@ -406,7 +416,7 @@ fn is_reserved(path: &Path) -> bool {
 }
 
 /// Returns whether a path is absolute, has no `..`, and is not too long.
-fn is_plain_path(path: &Path) -> bool {
+pub(crate) fn is_plain_path(path: &Path) -> bool {
     let plain = |c: Component<'_>| matches!(c, Component::RootDir | Component::Normal(_));
     let text = path.as_os_str().as_encoded_bytes();
     path.is_absolute()

@@ -78,9 +78,9 @@ mod total_memory;
 mod userfault;
 pub mod vm;
 
-pub use checkpoint::use_wait_reader;
 pub use checkpoint::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};
 pub use checkpoint::{LazyPlan, LazyRestore, PageServerState, StoredImages};
+pub use checkpoint::{PreparedVolumes, use_wait_reader};
 pub use config::{
     BoundDir, HostMount, INIT_PORTS_OF_GROUP, Layers, MemberSetup, Network, RuntimeConfig,
     SandboxName, SandboxSpec, TotalLimits,
@@ -115,11 +115,11 @@ pub use root::new_files::update_git_config;
 pub use sandbox_freezer::SandboxFreezer;
 pub use shortcuts::{Shortcut, Shortcuts};
 pub use tidepool_init::PORT as INIT_PORT;
-pub use tidepool_init::WITHOUT_LOGIN;
 pub use tidepool_init::auth::Key;
 pub use tidepool_init::message::{
     ErrorKind, ExitStatus, JobDetails, JobInfo, LogPiece, SignalScope,
 };
+pub use tidepool_init::{AS_SERVICE, TMPFS_PREFIX, WITHOUT_LOGIN};
 pub use total_memory::TotalMemory;
 
 /// The static init program of sandboxes, built together with this crate.

@@ -214,11 +214,34 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
     if script.setup.is_wholly_of_0_6(version) && seed % 5 < 3 {
         add_model_servers(&mut script, seed);
     }
+    if script.setup.is_wholly_of_0_6(version) {
+        add_habits_of_docker(&mut script, seed);
+    }
     let setup = &mut script.setup;
     if setup.is_wholly_of_0_6(version) && setup.store_nodes == 0 && seed % 3 == 1 {
         setup.host_options.push("--replace-node-after=2s".into());
     }
     script
+}
+
+fn add_habits_of_docker(Script { setup, steps }: &mut Script, seed: u64) {
+    let random = &mut Random::new(seed.rotate_left(24) ^ 98);
+    let settings = "--tmpfs=/scratch --shm-size=64m --ulimit=core=0 --add-host=db:192.0.2.1";
+    for options in &mut setup.sandbox_options {
+        if random.one_in(3) && !options.iter().any(|option| option == "--isolation=vm") {
+            options.extend(settings.split(' ').map(String::from));
+        }
+    }
+    for step in std::mem::take(steps) {
+        steps.push(step);
+        let is_fault = matches!(step.operation, Operation::Fault(_));
+        if random.one_in(if is_fault { 10 } else { 200 }) {
+            steps.push(Step {
+                operation: Operation::RunDetached,
+                ..step
+            });
+        }
+    }
 }
 
 /// Some drains become the notice of a cloud, so that they meet what planned stops meet.

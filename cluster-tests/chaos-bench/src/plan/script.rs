@@ -126,6 +126,8 @@ pub(crate) enum Operation {
     Build,
     /// Creates like sandboxes in a row, so that their host makes spare containers.
     CreateSeries,
+    /// Runs a command with `run -d`, a published port and `--rm`, and waits for its end.
+    RunDetached,
     /// Asks for ready instances of a checkpoint, which wait through the next steps.
     KeepReady,
     /// Forks a checkpoint and rolls back to it several times, if possible with ready instances.

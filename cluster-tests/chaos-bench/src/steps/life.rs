@@ -76,6 +76,27 @@ pub(super) fn create_series(world: &mut World) -> Checked {
     Ok(())
 }
 
+pub(super) fn run_detached(world: &mut World) -> Checked {
+    let name = world.make_name("job-");
+    let sandbox = Sandbox::new(name.clone(), Vec::new(), State::default());
+    let removal = *world.random.pick(&["", "--rm"]);
+    let command = "/.tidepool/init files read /proc/sys/kernel/hostname";
+    let run = format!("run -d {removal} -p 80 --name={name} --key={name} {IMAGE} {command}");
+    let ask = |line: &str| {
+        world.client.retry(|entrance| {
+            let tried = unless_gone(world.client.try_cli(entrance, line));
+            tried.inspect_err(|_| world.revive_if_killed(entrance, &sandbox))
+        })
+    };
+    ask(&run)?;
+    let ended = ask(&format!("wait {name}"))?;
+    let is_right = ended
+        .as_ref()
+        .map_or(!removal.is_empty(), |ended| ended[0]["exit_code"] == 0);
+    Kind::WrongState.unless(is_right, || format!("{name} has ended with {ended:?}"))?;
+    forget_sandbox(world, &name)
+}
+
 pub(super) fn pause_sandbox(world: &mut World, sandbox: &mut Sandbox) -> Checked {
     save_memory(world, sandbox)?;
     world.ask_about(sandbox, |api| api.ask(calls::pause_sandbox(&sandbox.name)))?;

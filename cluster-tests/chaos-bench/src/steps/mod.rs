@@ -174,6 +174,7 @@ fn dispatch(
         Operation::Terminal => lend(world, place, terminal::type_in_terminal),
         Operation::Pull => images::pull_image(world),
         Operation::Build => images::build_image(world),
+        Operation::RunDetached => life::run_detached(world),
         Operation::CreateSeries => life::create_series(world),
         Operation::KeepReady => lend(world, place, ready::keep_ready),
         Operation::ReturnInSeries => lend(world, place, ready::return_in_series),

@@ -18,6 +18,7 @@ use tidepool_cluster_tests::release::Release;
 
 use crate::recover::STOP;
 use sandbox::Sandbox;
+pub(crate) use sandbox::ask;
 
 /// The areas of operations that the program knows.
 pub const AREAS: [&str; 6] = ["files", "processes", "tcp", "unix", "memory", "calls"];

@@ -14,7 +14,7 @@ pub(super) struct Sandbox {
 }
 
 /// Runs the command line, which must succeed.
-fn ask(host: &TestHost, arguments: &[&str]) -> Result<Value> {
+pub(crate) fn ask(host: &TestHost, arguments: &[&str]) -> Result<Value> {
     let output = host.cli(arguments);
     let (command, said) = (arguments[0], [&*output.stdout, &output.stderr].concat());
     ensure!(output.code == 0, "{command} failed: {said:.1500}");

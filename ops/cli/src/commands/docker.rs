@@ -12,10 +12,10 @@ use crate::client::Client;
 use crate::commands::build::{BuildArgs, build_image};
 use crate::commands::image::list_images;
 use crate::commands::image_pull::{PullArgs, pull_image};
-use crate::commands::name_state_or_sleep;
 use crate::commands::restore::warn_about_restore;
 use crate::commands::sandbox::save_and_stop;
 use crate::commands::sandbox_text::describe_list;
+use crate::commands::{is_down, name_state_or_sleep};
 use crate::failure::Failure;
 use crate::human;
 use crate::ui::Ui;
@@ -72,7 +72,7 @@ pub(crate) async fn run(command: DockerCommand, client: &Client, ui: Ui) -> Resu
     match command {
         DockerCommand::Ps { all } => {
             let mut sandboxes = client.ask(&calls::list_sandboxes()).await?;
-            sandboxes.retain(|sandbox| all || !is_stopped(sandbox));
+            sandboxes.retain(|sandbox| all || !is_down(sandbox));
             ui.print_result(&sandboxes, || {
                 if ui.quiet {
                     return String::from_iter(sandboxes.iter().map(|s| format!("{}\n", s.id)));
@@ -107,10 +107,6 @@ pub(crate) async fn run(command: DockerCommand, client: &Client, ui: Ui) -> Resu
             build_image(build, client, ui).await
         }
     }
-}
-
-fn is_stopped(sandbox: &SandboxInfo) -> bool {
-    sandbox.state == SandboxState::Dead && sandbox.asleep_since_ms.is_none()
 }
 
 /// Finds a sandbox, or else an image.
@@ -184,7 +180,7 @@ async fn act_on_one(
     let (id, name) = (sandbox.id.to_string(), sandbox.name.clone());
     let state = name_state_or_sleep(&sandbox);
     match action {
-        Action::Stop if is_stopped(&sandbox) => Ok((sandbox, format!("{name} is not running"))),
+        Action::Stop if is_down(&sandbox) => Ok((sandbox, format!("{name} is not running"))),
         Action::Stop => {
             let stopped = save_and_stop(&id, false, client, ui).await?;
             Ok((stopped, format!("stopped {name}")))
@@ -203,7 +199,7 @@ async fn act_on_one(
             let count = human::count(restored.processes_restored.into(), "process", "processes");
             Ok((restored.sandbox, format!("started {name} with {count}")))
         }
-        Action::Remove { force: false } if !is_stopped(&sandbox) => {
+        Action::Remove { force: false } if !is_down(&sandbox) => {
             let text = format!("{name} is {state}; stop it first, or add --force");
             Err(Failure::new(ErrorKind::Conflict, human::escape(&text)))
         }

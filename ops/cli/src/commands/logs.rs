@@ -26,7 +26,8 @@ The log has the output of all commands, of the entrypoint, and of the processes 
 left in the background. Error output goes to stderr. Reading the log does not wake the sandbox.
 
 --follow goes on through sleep, restores and failovers, and ends when the sandbox is stopped, killed
-or removed. With --json, each piece of output is one line of JSON.
+or removed, or when the command of `run -d` has ended. On a terminal, each line of a group's service
+begins with the service's name. With --json, each piece of output is one line of JSON.
 
 Examples:
   tidepool logs web
@@ -43,7 +44,8 @@ pub(crate) struct LogsArgs {
     /// Print only the last N lines, or `all`
     #[arg(short = 'n', long, value_name = "N", default_value = "all", value_parser = parse_tail)]
     tail: Tail,
-    /// Print only output since this time, such as 10m for ten minutes ago, or 2026-01-31T12:00:00Z
+    /// Print only output since this time, such as 10m for ten minutes ago, 2026-01-31T12:00:00Z,
+    /// 2026-01-31 or a Unix time
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<u64>,
     /// Begin each line with its time
@@ -69,12 +71,22 @@ fn parse_tail(text: &str) -> Result<Tail, String> {
 /// Returns milliseconds since the Unix epoch.
 fn parse_since(text: &str) -> Result<u64, String> {
     let time = match humantime::parse_duration(text) {
+        Ok(_) if text == "0" => Some(SystemTime::UNIX_EPOCH),
         Ok(age) => SystemTime::now().checked_sub(age),
-        Err(_) => humantime::parse_rfc3339_weak(text).ok(),
+        Err(_) => parse_point_of_time(text),
     };
     let time = time.ok_or("write it like 10m, or like 2026-01-31T12:00:00Z")?;
     let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH);
     Ok(since_epoch.unwrap_or_default().as_millis() as u64)
+}
+
+/// A date stands for its beginning in UTC.
+fn parse_point_of_time(text: &str) -> Option<SystemTime> {
+    if let Ok(seconds) = text.parse() {
+        return SystemTime::UNIX_EPOCH.checked_add(Duration::try_from_secs_f64(seconds).ok()?);
+    }
+    let parse = |text: &str| humantime::parse_rfc3339_weak(text).ok();
+    parse(text).or_else(|| parse(&format!("{text}T00:00:00Z")))
 }
 
 pub(crate) async fn run(args: LogsArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
@@ -106,7 +118,7 @@ pub(crate) async fn run(args: LogsArgs, client: &Client, ui: Ui) -> Result<(), F
         for entry in &page.entries {
             print_entry(entry, &mut streams[usize::from(entry.is_stderr)], ui)?;
         }
-        if !args.follow || page.is_stopped {
+        if !args.follow || page.is_stopped || page.has_main_ended {
             return Ok(());
         }
         (query.after, query.wait) = (Some(page.next), true);
@@ -154,7 +166,7 @@ fn print_entry(entry: &LogEntry, stream: &mut Stream, ui: Ui) -> Result<(), Fail
     }
     let data = BASE64.decode(&entry.data);
     let data = data.map_err(|e| Failure::failed(format!("the host sent a malformed log: {e}")))?;
-    let text = stream.format(data, entry.time_ms);
+    let text = stream.format(data, entry.time_ms, &entry.key);
     if entry.is_stderr {
         // A closed stderr must not end the output on stdout.
         let _ = write_all(rustix::stdio::stderr(), &text);
@@ -168,7 +180,8 @@ struct Stream {
     /// Set for a terminal. Old output must neither move its cursor nor make it answer queries.
     parser: Option<Parser>,
     has_timestamps: bool,
-    is_line_open: bool,
+    /// The key of the command whose line is not finished.
+    open_line: Option<String>,
 }
 
 impl Stream {
@@ -176,11 +189,11 @@ impl Stream {
         Self {
             parser: is_terminal.then(Parser::default),
             has_timestamps,
-            is_line_open: false,
+            open_line: None,
         }
     }
 
-    fn format(&mut self, mut data: Vec<u8>, time_ms: u64) -> Vec<u8> {
+    fn format(&mut self, mut data: Vec<u8>, time_ms: u64, key: &str) -> Vec<u8> {
         if let Some(parser) = &mut self.parser {
             let mut text = PlainText::default();
             for byte in data {
@@ -188,18 +201,28 @@ impl Stream {
             }
             data = text.0.into_bytes();
         }
-        if !self.has_timestamps {
-            return data;
-        }
-        let (time, mut stamped) = (format!("{} ", human::time(time_ms)), Vec::new());
+        // Only people get names and further line breaks: programs may rely on the plain bytes.
+        let is_terminal = self.parser.is_some();
+        let time = self
+            .has_timestamps
+            .then(|| format!("{} ", human::time(time_ms)));
+        let service = key.strip_prefix("service:").filter(|_| is_terminal);
+        let service = service.map(|name| format!("{} | ", human::escape(name)));
+        let (start, mut text) = (
+            String::from_iter(time.into_iter().chain(service)),
+            Vec::new(),
+        );
         for line in data.split_inclusive(|byte| *byte == b'\n') {
-            if !self.is_line_open {
-                stamped.extend_from_slice(time.as_bytes());
+            if is_terminal && self.open_line.take_if(|open| open != key).is_some() {
+                text.push(b'\n');
             }
-            stamped.extend_from_slice(line);
-            self.is_line_open = !line.ends_with(b"\n");
+            if self.open_line.is_none() {
+                text.extend_from_slice(start.as_bytes());
+            }
+            text.extend_from_slice(line);
+            self.open_line = (!line.ends_with(b"\n")).then(|| key.to_owned());
         }
-        stamped
+        text
     }
 }
 
@@ -229,12 +252,31 @@ mod tests {
     fn terminal_gets_no_escape_sequences_and_each_line_gets_one_time() {
         let mut stream = Stream::new(true, true);
         let pieces = [("\x1b[?1049hé\x1b[3", 0), ("1m!\x07\nb", 1000)];
-        let text = pieces.map(|(piece, time_ms)| stream.format(piece.into(), time_ms));
+        let text = pieces.map(|(piece, time_ms)| stream.format(piece.into(), time_ms, "k"));
         let expected = "1970-01-01T00:00:00Z é!\n1970-01-01T00:00:01Z b";
         assert_eq!(text.concat(), expected.as_bytes());
         assert_eq!(
-            Stream::new(false, false).format(vec![27, 255], 0),
+            Stream::new(false, false).format(vec![27, 255], 0, "service:a"),
             [27, 255]
         );
+    }
+
+    #[test]
+    fn terminal_gets_the_service_of_each_line_and_no_joined_lines() {
+        let mut stream = Stream::new(true, false);
+        let pieces = [
+            ("$ ", "shell"),
+            ("up\nat", "service:web"),
+            (" 80\n", "service:web"),
+        ];
+        let text = pieces.map(|(piece, key)| stream.format(piece.into(), 0, key));
+        assert_eq!(text.concat(), b"$ \nweb | up\nweb | at 80\n");
+    }
+
+    #[test]
+    fn since_takes_a_unix_time_and_a_date() {
+        for text in ["86400", "86400.0", "1970-01-02", "1970-01-02T00:00:00Z"] {
+            assert_eq!(parse_since(text), Ok(86_400_000), "{text}");
+        }
     }
 }

@@ -9,6 +9,7 @@ pub(crate) mod checkpoint;
 pub(crate) mod command;
 mod compose;
 pub(crate) mod console;
+mod container_options;
 pub(crate) mod docker;
 pub(crate) mod egress;
 pub(crate) mod events;
@@ -44,6 +45,7 @@ pub(crate) mod top;
 pub(crate) mod transaction;
 pub(crate) mod turn;
 pub(crate) mod volume;
+pub(crate) mod wait;
 pub(crate) mod write;
 
 use tidepool_host_client::calls;
@@ -65,10 +67,17 @@ fn state_name(state: SandboxState) -> &'static str {
 }
 
 fn name_state_or_sleep(sandbox: &SandboxInfo) -> &'static str {
+    let has_failed = sandbox.last_death.is_some() || sandbox.stranded.is_some();
     match sandbox.asleep_since_ms {
         Some(_) => "asleep",
+        None if sandbox.state == SandboxState::Dead && !has_failed => "stopped",
         None => state_name(sandbox.state),
     }
+}
+
+/// Tells whether a sandbox neither runs nor sleeps.
+fn is_down(sandbox: &SandboxInfo) -> bool {
+    sandbox.state == SandboxState::Dead && sandbox.asleep_since_ms.is_none()
 }
 
 /// Adds the next steps if a new sandbox was refused while a dead sandbox has its name.
@@ -77,7 +86,7 @@ async fn explain_taken_name(failure: Failure, name: &str, client: &Client) -> Fa
         return failure;
     }
     let owner = client.ask(&calls::show_sandbox(name)).await;
-    if !owner.is_ok_and(|owner| owner.name == name && name_state_or_sleep(&owner) == "dead") {
+    if !owner.is_ok_and(|owner| owner.name == name && is_down(&owner)) {
         return failure;
     }
     let name = human::escape(name);

@@ -69,8 +69,14 @@ struct Plan {
 }
 
 /// Runs the command and returns its exit code.
-pub(crate) async fn run(mut args: RunArgs, client: &Client, ui: Ui) -> Result<u8, Failure> {
-    check_detached(&args)?;
+/// `options` are the global options for a process in the background.
+pub(crate) async fn run(
+    mut args: RunArgs,
+    options: &[String],
+    client: &Client,
+    ui: Ui,
+) -> Result<u8, Failure> {
+    args.sandbox.check_conflicts(ui)?;
     let (removes, mappings) = (args.rm, take(&mut args.publish));
     let plan = make_plan(args)?;
     // Before the creation, so that a port in use leaves no sandbox behind.
@@ -78,24 +84,34 @@ pub(crate) async fn run(mut args: RunArgs, client: &Client, ui: Ui) -> Result<u8
     for PortMapping { listen, port } in mappings {
         forwards.push(Forward::bind(listen.unwrap_or(on_loopback(0)), port).await?);
     }
-    let info = match create_with_login(&plan.request, client, ui).await {
+    let mut info = match create_with_login(&plan.request, client, ui).await {
         Err(failure) => return Err(hint_at_pull(failure, &plan.request.image, client).await),
         Ok(info) => info,
     };
+    let (name, is_detached) = (plan.request.name.clone(), plan.options.detach);
+    if removes && !is_detached {
+        // Nobody is going to restore this sandbox.
+        info.not_covered.clear();
+    }
     warn_about_gaps(&info, ui);
-    let name = plan.request.name.clone();
+    if is_detached && info.main_command.is_none() {
+        ui.note("its host is older than 0.6, so `tidepool wait` cannot tell of this command");
+    }
     if plan.lacks_network {
         ui.note("the sandbox has no network; `--network bridge` gives it one");
     }
     for forward in forwards {
         ui.note(&forward.describe(&name));
+        if is_detached {
+            forward.serve_in_background(info.id, options)?;
+            continue;
+        }
         let serving = forward.serve(info.id, plan.options.service.clone(), client.clone(), ui);
         tasks::spawn(async move {
             let Err(failure) = serving.await;
             ui.warn(&failure.message);
         });
     }
-    let is_detached = plan.options.detach;
     if !removes && !is_detached {
         let key = shell_quote(&plan.request.key);
         ui.note(&format!(
@@ -103,7 +119,8 @@ pub(crate) async fn run(mut args: RunArgs, client: &Client, ui: Ui) -> Result<u8
         ));
     }
     let ended = run_command(plan, &info, client, ui).await;
-    if removes {
+    // After the start of a detached command, its host removes the sandbox.
+    if removes && !(is_detached && matches!(ended, Ok(0))) {
         return remove_after(ended, &info, client).await;
     }
     if is_detached && ended.is_ok() {
@@ -130,31 +147,7 @@ async fn hint_at_pull(failure: Failure, image: &str, client: &Client) -> Failure
     ))
 }
 
-/// Refuses the options that need this process until the end of the command.
-fn check_detached(args: &RunArgs) -> Result<(), Failure> {
-    if !args.exec.detach {
-        return Ok(());
-    }
-    if let Some(mapping) = args.publish.first() {
-        let name = shell_quote(args.name.as_deref().unwrap_or("NAME"));
-        let local = mapping.listen.map_or(mapping.port, |addr| addr.port());
-        let text = "-p does not work with -d, because this command forwards the port itself";
-        return Err(Failure::usage(text).hint(format!(
-            "leave out -p, and then run: tidepool port {name} {local}:{}",
-            mapping.port
-        )));
-    }
-    if args.rm {
-        let text = "--rm does not work with -d, because a sandbox outlives its commands";
-        return Err(Failure::usage(text).hint(
-            "use `tidepool rm -f NAME` at the end, or add `--ttl 1h --on-expiry remove` instead",
-        ));
-    }
-    Ok(())
-}
-
 fn make_plan(args: RunArgs) -> Result<Plan, Failure> {
-    args.sandbox.check_conflicts()?;
     let (mut options, is_like_docker) = (args.exec, args.image.is_none());
     let image = match args.image {
         Some(image) => image,
@@ -189,6 +182,8 @@ fn make_plan(args: RunArgs) -> Result<Plan, Failure> {
     let stem = request.agent.as_deref().unwrap_or("sandbox");
     request.name = args.name.unwrap_or_else(|| format!("{stem}-{digits}"));
     request.key = options.key.get_or_insert(random).clone();
+    request.main_key = options.detach.then(|| request.key.clone());
+    request.remove_after_main = options.detach && args.rm;
     Ok(Plan {
         request,
         options,

@@ -193,7 +193,7 @@ pub(crate) async fn run(command: SandboxCommand, client: &Client, ui: Ui) -> Res
 }
 
 async fn create_sandbox(args: CreateArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
-    args.options.check_conflicts()?;
+    args.options.check_conflicts(ui)?;
     let image = args.image.or(args.image_name).unwrap_or_default();
     let has_project = args.compose.has_project();
     let env_files: &[PathBuf] = if has_project { &[] } else { &args.env_file };

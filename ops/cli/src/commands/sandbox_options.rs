@@ -9,10 +9,12 @@ use tidepool_proto::labels::parse_label;
 use tidepool_startup::seconds::parse_seconds;
 
 use crate::args::{parse_cpus, parse_not_empty};
+use crate::commands::container_options::ContainerOptions;
 use crate::commands::egress::EgressOptions;
 use crate::commands::volume::{parse_image_mount, parse_volume};
 use crate::failure::Failure;
 use crate::human;
+use crate::ui::Ui;
 
 /// The options of a new sandbox that `tidepool run` has too.
 #[derive(Debug, Args)]
@@ -42,6 +44,8 @@ pub(crate) struct SandboxOptions {
     private_networks: bool,
     #[command(flatten)]
     egress: EgressOptions,
+    #[command(flatten)]
+    container: ContainerOptions,
     /// Mount a host directory; checkpoints do not include its files
     #[arg(long, value_name = "SOURCE:TARGET[:ro]", value_parser = parse_mount)]
     mount: Vec<MountSpec>,
@@ -155,8 +159,9 @@ impl SandboxOptions {
         self.network.is_some() || self.opens_network() || !self.model_at.is_empty()
     }
 
-    /// Refuses options that contradict each other.
-    pub(crate) fn check_conflicts(&self) -> Result<(), Failure> {
+    /// Refuses options that contradict each other, and warns about those that differ from Docker's.
+    pub(crate) fn check_conflicts(&self, ui: Ui) -> Result<(), Failure> {
+        self.container.warn_about_differences(ui);
         for (key, value) in &self.label {
             if self.label.iter().any(|(k, v)| k == key && v != value) {
                 let key = human::escape(key);
@@ -178,7 +183,7 @@ impl SandboxOptions {
     }
 
     pub(crate) fn into_request(self, name: String, image: String) -> CreateSandbox {
-        CreateSandbox {
+        let mut request = CreateSandbox {
             name,
             image,
             memory_bytes: self.memory,
@@ -213,7 +218,9 @@ impl SandboxOptions {
             on_expiry: self.on_expiry,
             labels: self.label.into_iter().collect(),
             ..CreateSandbox::default()
-        }
+        };
+        self.container.add_to(&mut request);
+        request
     }
 }
 
@@ -242,8 +249,29 @@ fn parse_model_url(text: &str) -> Result<(String, String), String> {
     Ok((service.to_owned(), url.to_owned()))
 }
 
+/// Splits Docker's `type=bind,source=SOURCE,target=TARGET[,readonly]` like the form with colons.
+fn split_long_mount(text: &str) -> Result<Vec<&str>, String> {
+    let mut parts = vec!["", "", "rw"];
+    for field in text.split(',') {
+        match field.split_once('=').unwrap_or((field, "true")) {
+            ("type", "bind") | ("consistency", _) | ("readonly" | "ro", "false" | "0") => {}
+            ("type", "volume") => return Err("for a volume, write --volume NAME:PATH".into()),
+            ("type", "tmpfs") => return Err("for a tmpfs, write --tmpfs PATH".into()),
+            ("source" | "src", source) => parts[0] = source,
+            ("target" | "destination" | "dst", target) => parts[1] = target,
+            ("readonly" | "ro", "true" | "1") => parts[2] = "ro",
+            _ => return Err(format!("a mount takes no {field:?}")),
+        }
+    }
+    Ok(parts)
+}
+
 fn parse_mount(text: &str) -> Result<MountSpec, String> {
-    let parts: Vec<&str> = text.split(':').collect();
+    let parts =
+        match text.split(',').any(|field| field.starts_with("type=")) && !text.contains(":/") {
+            true => split_long_mount(text)?,
+            false => text.split(':').collect(),
+        };
     let (source, target, read_only) = match parts[..] {
         [source, target] => (source, target, false),
         [source, target, "ro"] => (source, target, true),

@@ -24,6 +24,11 @@ pub(crate) fn describe_list(sandboxes: &[SandboxInfo]) -> String {
 
 fn sandbox_row(s: &SandboxInfo) -> Vec<String> {
     let mut notes = Vec::new();
+    match s.main_command.as_ref().and_then(|main| main.exit_code) {
+        Some(_) if s.state == SandboxState::Running => notes.push("takes further commands".into()),
+        Some(code) => notes.push(format!("exited ({code})")),
+        None => {}
+    }
     if s.capture_error.is_some() {
         notes.push("last capture failed".to_owned());
     }
@@ -43,7 +48,12 @@ fn sandbox_row(s: &SandboxInfo) -> Vec<String> {
     vec![
         human::escape(&s.name),
         s.id.short(),
-        describe_state(s),
+        match s.main_command.as_ref().and_then(|main| main.exit_code) {
+            Some(code) if s.state == SandboxState::Running => {
+                add_host(&format!("exited ({code})"), s)
+            }
+            _ => describe_state(s),
+        },
         human::escape(&s.image),
         s.turn.to_string(),
         s.checkpoint.map_or("-".to_owned(), |c| c.short()),
@@ -74,6 +84,16 @@ pub(crate) fn describe(s: &SandboxInfo) -> String {
         ("created", human::time(s.created_ms)),
         ("limits", describe_limits(s.limits)),
     ];
+    if let Some(main) = &s.main_command {
+        let key = human::escape(&main.key);
+        rows.push((
+            "main command",
+            match main.exit_code {
+                Some(code) => format!("ended with exit code {code}; its key is {key}"),
+                None => format!("has not ended; its key is {key}"),
+            },
+        ));
+    }
     if let Some(lifetime) = &s.lifetime {
         rows.push((
             "time to live",
@@ -196,7 +216,10 @@ fn describe_labels(s: &SandboxInfo) -> String {
 
 /// Names the state, and in a cluster the host.
 fn describe_state(s: &SandboxInfo) -> String {
-    let state = name_state_or_sleep(s);
+    add_host(name_state_or_sleep(s), s)
+}
+
+fn add_host(state: &str, s: &SandboxInfo) -> String {
     match &s.host {
         Some(host) => format!("{state} on {}", human::escape(host)),
         None => state.to_owned(),

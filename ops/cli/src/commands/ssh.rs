@@ -67,7 +67,7 @@ pub(crate) struct SshArgs {
     command: Vec<String>,
 }
 
-/// The global options with which the `ProxyCommand` reaches the same sandboxes as this command.
+/// The global options with which a further process reaches the same sandboxes as this command.
 pub(crate) fn list_proxy_options(
     socket: &Path,
     hosts: &[Endpoint],

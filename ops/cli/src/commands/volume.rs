@@ -3,11 +3,12 @@
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures::TryStreamExt;
+use serde_json::json;
 use tidepool_host_client::calls;
 use tidepool_proto::api::files::FileKind;
 use tidepool_proto::api::volumes::{
-    AttachedVolume, CreateVolume, ImageMount, VolumeAccess, VolumeEntry, VolumeInfo, VolumeMount,
-    VolumePath, VolumeTarget,
+    AttachedVolume, ChangeVolume, CreateVolume, ImageMount, VolumeAccess, VolumeEntry, VolumeInfo,
+    VolumeMount, VolumeOperation, VolumePath, VolumeTarget,
 };
 use tokio_util::io::ReaderStream;
 
@@ -67,6 +68,8 @@ pub(crate) enum VolumeCommand {
     Read(FileArg),
     /// Store stdin as a file of a volume, and make missing directories
     Write(FileArg),
+    /// Delete a file of a volume, or a directory with all its files
+    Delete(FileArg),
 }
 
 #[derive(Debug, Args)]
@@ -119,6 +122,7 @@ pub(crate) async fn run(command: VolumeCommand, client: &Client, ui: Ui) -> Resu
         }
         VolumeCommand::Read(file) => print_file(file, client, ui).await,
         VolumeCommand::Write(file) => store_stdin(file, client, ui).await,
+        VolumeCommand::Delete(file) => delete_file(file, client, ui).await,
     }
 }
 
@@ -161,6 +165,22 @@ async fn store_stdin(file: FileArg, client: &Client, ui: Ui) -> Result<(), Failu
     ui.print_result(&entry, || {
         let (size, volume) = (human::size(entry.bytes), &file.volume.name);
         human::escape(&format!("wrote {size} to {} in {volume}", entry.path))
+    })
+}
+
+async fn delete_file(file: FileArg, client: &Client, ui: Ui) -> Result<(), Failure> {
+    let change = ChangeVolume {
+        op: VolumeOperation::Remove,
+        target: VolumeTarget {
+            path: file.path,
+            ..VolumeTarget::default()
+        },
+    };
+    let (volume, path) = (&file.volume.name, &change.target.path);
+    client.ask(&calls::change_volume(volume, &change)).await?;
+    let text = format!("deleted {path} in {volume}");
+    ui.print_result(&json!({"volume": volume, "path": path}), || {
+        human::escape(&text)
     })
 }
 

@@ -37,11 +37,9 @@ const COMMANDS: &[(&str, &str)] = &[
     ("tag", "use `tidepool image tag IMAGE NAME`"),
     ("unpause", "use `tidepool sandbox resume NAME`"),
     ("update", "use `tidepool sandbox resize NAME --memory SIZE --cpus N`"),
-    ("update", "use `tidepool sandbox resize NAME`"),
     ("version", "use `tidepool --version`, or `tidepool status` for the daemon"),
     ("volume inspect", "use `tidepool volume show VOLUME`"),
     ("volume prune", "see `tidepool volume list`, and use `tidepool volume rm VOLUME`"),
-    ("wait", "run the command without -d, or watch it with `tidepool command list NAME`"),
 ];
 
 const CREATIONS: &str = "run, sandbox create";
@@ -51,14 +49,13 @@ const OPERAND: &str = "OPERAND";
 /// Each entry has commands of Tidepool, options of Docker, and the advice for them.
 #[rustfmt::skip]
 const OPTIONS: &[(&str, &str, &str)] = &[
-    ("run, sandbox create, exec", "--privileged, --cap-add, --security-opt, --device",
+    ("run, sandbox create, exec", "--privileged, --security-opt, --device",
      "for mounts, devices or Docker inside, create the sandbox with `--isolation vm`"),
-    (CREATIONS, "--restart", "leave it out: a sandbox outlives its host and a reboot by itself"),
-    (CREATIONS, "--init", "leave it out: every sandbox has an init process"),
+    (CREATIONS, "--read-only", "leave it out: a rollback takes any change of the files back"),
+    (CREATIONS, "--cap-drop", "leave it out: root in a sandbox has no rights on its host"),
     (CREATIONS, "--gpus", "sandboxes have no GPUs"),
     (CREATIONS, "--hostname", "the host name is the name of the sandbox"),
-    (CREATIONS, "--platform, --pull", "first run `tidepool pull IMAGE`, which takes --platform"),
-    (CREATIONS, "-P, --publish-all, --expose", "`tidepool port NAME PORT` reaches any port"),
+    (CREATIONS, "-P, --publish-all", "`tidepool port NAME PORT` reaches any port"),
     (CREATIONS, "--link, --volumes-from",
      "for containers that work together, use `tidepool sandbox create NAME --compose FILE`"),
     ("sandbox create", "-p, --publish", "afterwards, run `tidepool port NAME 8080:80`"),

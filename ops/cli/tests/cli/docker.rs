@@ -28,7 +28,7 @@ const DELETE: &str = "DELETE ?forget=true";
 #[rustfmt::skip]
 const COMMON_LINES: [(&str, Outcome); 40] = [
     ("ps", Does(&[], "running")),
-    ("ps -a", Does(&[], "dead")),
+    ("ps -a", Does(&[], "stopped")),
     ("ps -aq", Does(&[], "00112233445566778899aabbccddeeff\n")),
     ("images", Does(&[], "5.0 MiB")),
     ("image ls", Does(&[], "5.0 MiB")),
@@ -45,9 +45,15 @@ const COMMON_LINES: [(&str, Outcome); 40] = [
     ("run --name web --rm --entrypoint sh app -c date", Does(
         &[CREATE, r#"POST /exec {"argv":["sh","-c","date"]}"#, DELETE], "")),
     ("run -d --name web app", Does(&[CREATE, r#"POST /exec {"background":true}"#], "web\n")),
-    ("run -d --name web -p 8080:80 app", Refuses(2, "tidepool port web 8080:80")),
+    ("run --name web --init --platform linux/amd64 --restart no --cap-add CHOWN --memory-swap -1 \
+      --shm-size 1m --tmpfs /t:size=1k --ulimit core=0:-1 --add-host db:::1 \
+      --mount type=bind,src=/a,dst=/b,readonly app", Does(
+        &[r#"POST /strict/sandboxes {"shm_bytes":1048576,"tmpfs":[{"target":"/t","size_bytes":1024}],
+              "ulimits":{"core":{"soft":0,"hard":-1}},"extra_hosts":{"db":"::1"},
+              "mounts":[{"source":"/a","target":"/b","read_only":true}]}"#, EXEC], "")),
     ("run --name web -p 0:80 app", Does(&[CREATE, EXEC], "leads to port 80 of web")),
-    ("run -d --rm app", Refuses(2, "--on-expiry remove")),
+    ("run -d --rm --name web --key k app", Does(
+        &[r#"POST /strict/sandboxes {"main_key":"k","remove_after_main":true}"#, EXEC], "web\n")),
     ("run --name web -e A=1 -e TERM --env-file vars app", Does(
         &[r#"POST /sandboxes {"env":["B='x y' $A","A=1","TERM=xterm-test"]}"#, EXEC], "")),
     ("run --name web -v data:/data app", Does(

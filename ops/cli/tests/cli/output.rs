@@ -150,7 +150,7 @@ fn lists_are_printed_as_plain_tables() {
         "NAME                 ID        STATE    IMAGE   TURN  CHECKPOINT  CREATED               \
          NOTES\n\
          web                  00112233  running  debian     7  cccccccc    2026-01-01T00:00:00Z\n\
-         evil\\u{1b}]0;x\\u{7}  00112233  dead     debian     7  -           \
+         evil\\u{1b}]0;x\\u{7}  00112233  stopped  debian     7  -           \
          2026-01-01T00:00:00Z  last capture failed, 1 thing not checkpointed\n"
     );
     let run = server.run("image list");

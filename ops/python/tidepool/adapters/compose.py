@@ -72,6 +72,7 @@ def convert_project(project: Project) -> Service:
     [service], [image] = project.group["services"], project.images
     prefix = f"services.{service['name']}."
     ignored = [key.removeprefix(prefix) for key in project.ignored]
+    ulimits = {name: (own["soft"], own["hard"]) for name, own in service.get("ulimits", {}).items()}
     return Service(
         name=service["name"],
         image=image["name"] or None,
@@ -85,6 +86,7 @@ def convert_project(project: Project) -> Service:
             "memory_bytes": service.get("memory_bytes"),
             "cpus": service.get("cpu_millis", 0) / 1000 or None,
             "pids": service.get("pids"),
+            **({"ulimits": ulimits} if ulimits else {}),
         },
         entrypoint=service.get("entrypoint"),
         command=service.get("command"),

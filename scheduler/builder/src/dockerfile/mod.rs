@@ -134,6 +134,13 @@ impl Interpreter<'_, '_> {
             Instruction::Workdir(path) => self.builder.enter_directory(stage, &expand(path)?)?,
             Instruction::User(user) => stage.config.user = expand(user)?,
             Instruction::StopSignal(signal) => stage.config.stop_signal = expand(signal)?,
+            Instruction::Volume(paths) => {
+                for path in paths {
+                    stage.config.volumes.push(expand(path)?);
+                }
+                stage.config.volumes.sort();
+                stage.config.volumes.dedup();
+            }
             Instruction::Shell(shell) => stage.config.shell = shell.clone(),
             Instruction::Cmd(program) => {
                 stage.config.cmd = list_argv(program, stage);

@@ -101,10 +101,11 @@ fn is_replaced(path: &[&str]) -> bool {
 /// These keys have several shapes, and their content does not matter to a group.
 fn is_unread(path: &[&str]) -> bool {
     const KEYS: &str = "additional_contexts annotations dns dns_opt dns_search extra_hosts gpus \
-        label_file labels models ssh sysctls ulimits";
+        label_file labels models ssh sysctls";
     let is_listed = |key: &str| KEYS.split(' ').any(|listed| listed == key);
     match path {
         ["extra_hosts"] => false,
+        ["build", "ulimits"] => true,
         [key] | ["build" | "deploy", key] | ["networks" | "volumes", _, key] => is_listed(key),
         _ => false,
     }

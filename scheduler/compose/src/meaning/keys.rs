@@ -42,7 +42,7 @@ pub(super) const SERVICE: Leftovers = Leftovers(&[
     ("pre_stop", Ignored("the command does not run")),
     (
         "blkio_config cap_drop cpu_count cpu_percent cpu_rt_period cpu_rt_runtime cpu_shares \
-         cpuset group_add oom_kill_disable oom_score_adj security_opt storage_opt sysctls ulimits",
+         cpuset group_add oom_kill_disable oom_score_adj security_opt storage_opt sysctls",
         SAME_FOR_ALL,
     ),
     (

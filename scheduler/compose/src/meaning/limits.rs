@@ -1,6 +1,8 @@
 //! Reads the limits, the replicas and the restart policy of a service. Each can be written among
 //! the keys of the service, or below `deploy`.
 
+use std::collections::BTreeMap;
+
 use super::keys;
 use super::section::Section;
 use crate::error::Result;
@@ -70,6 +72,24 @@ fn read_limits(service: &mut Section<'_>, mut deployed: Section<'_>) -> Result<L
             .take("shm_size", parse_size)?
             .filter(|bytes| *bytes > 0),
     })
+}
+
+/// A single number is both the soft and the hard limit.
+pub(super) fn read_ulimits(service: &mut Section<'_>) -> Result<BTreeMap<String, [i64; 2]>> {
+    let read = |(name, value): (String, Value)| {
+        let values = match value {
+            Value::Map(mut both) => {
+                ["soft", "hard"].map(|key| both.remove(key).unwrap_or_default())
+            }
+            both => [both.clone(), both],
+        };
+        let [soft, hard] = values.map(|value| parse_number(value).map_err(|e| e.within(&name)));
+        Ok((name, [soft?, hard?]))
+    };
+    let all = service.take("ulimits", |value| {
+        value.into_map()?.into_iter().map(read).collect()
+    });
+    Ok(all?.unwrap_or_default())
 }
 
 fn read_restart(service: &mut Section<'_>) -> Result<Restart> {

@@ -49,6 +49,7 @@ pub(super) fn read_service<'a>(
         depends_on: read_dependencies(&mut keys)?,
         stop_signal: keys.take("stop_signal", parse_signal)?,
         stop_grace: keys.take("stop_grace_period", parse_duration)?,
+        ulimits: limits::read_ulimits(&mut keys)?,
         ..Service::default()
     };
     if service.image.is_none() && service.build.is_none() && !keys.has("provider") {
@@ -79,10 +80,8 @@ pub(super) fn read_service<'a>(
     }
     if (relations.volumes_from.iter()).any(|from| from.starts_with("container:")) {
         keys.refuse("volumes_from: container");
-    } else if !relations.volumes_from.is_empty() {
-        let text = "shares only the volumes that this project lists, and no VOLUME of an image";
-        keys.warn("volumes_from", text);
     }
+    service.volumes_from.clone_from(&relations.volumes_from);
     let related = relations.links.iter().chain(&relations.volumes_from);
     for reference in related.chain(&service.network_of) {
         let name = reference.split(':').next().unwrap_or_default();

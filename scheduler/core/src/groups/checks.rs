@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::{Component, Path};
 
 use tidepool_proto::api::groups::{
-    DependencyCondition, Group, MAX_GROUP_VOLUMES, MAX_SERVICES, Service,
+    DependencyCondition, Group, MAX_GROUP_VOLUMES, MAX_SERVICES, Service, ULIMITS,
 };
 use tidepool_proto::ids::valid_label;
 
@@ -48,11 +48,40 @@ pub fn check_group(group: &Group) -> Checked {
     })?;
     for service in &group.services {
         check_program(group, service)
-            .and_then(|()| check_networks(group, service))
-            .and_then(|()| check_mounts(group, service))
+            .and_then(|()| check_settings(group, service))
             .map_err(|why| format!("service {}: {why}", service.name))?;
     }
+    for volume in &group.volumes {
+        require(volume.archive.is_none() || volume.context.is_none(), || {
+            format!(
+                "the volume {} has both an archive and a context",
+                volume.name
+            )
+        })?;
+    }
     check_order(group)
+}
+
+/// Checks the networks, mounts and ulimits of a service. A plain sandbox has some of these too.
+///
+/// # Errors
+/// Returns a sentence about the first fault.
+pub fn check_settings(group: &Group, service: &Service) -> Checked {
+    check_networks(group, service)?;
+    check_mounts(group, service)?;
+    for (name, limit) in &service.ulimits {
+        require(ULIMITS.contains(&name.as_str()), || {
+            format!(
+                "\"{name:.80}\" is no ulimit; choose from {}",
+                ULIMITS.join(", ")
+            )
+        })?;
+        let [soft, hard] = [limit.soft, limit.hard].map(i64::cast_unsigned);
+        require(limit.soft.min(limit.hard) >= -1 && soft <= hard, || {
+            format!("the ulimit {name} needs a soft value from 0 to its hard value, or -1 for both")
+        })?;
+    }
+    Ok(())
 }
 
 fn check_names<'a>(kind: &str, max: usize, names: impl Iterator<Item = &'a String>) -> Checked {
@@ -94,6 +123,9 @@ fn check_program(group: &Group, service: &Service) -> Checked {
     require(service.stop_grace_ms <= Some(MAX_GRACE_MS), || {
         "its stop may take at most an hour".into()
     })?;
+    for entry in &service.image_volumes_from {
+        require_service(group, entry.split(':').next().unwrap_or_default())?;
+    }
     for dependency in &service.depends_on {
         let other = require_service(group, &dependency.service)?;
         let needs_check = dependency.condition == DependencyCondition::Healthy;

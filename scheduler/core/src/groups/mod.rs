@@ -6,6 +6,7 @@
 
 mod checks;
 pub mod health;
+pub mod image_volumes;
 pub mod limits;
 pub mod networks;
 pub mod volumes;
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tidepool_proto::TreeId;
 use tidepool_proto::api::groups::{Group, Service, ServiceInfo};
 
-pub use checks::check_group;
+pub use checks::{check_group, check_settings};
 
 /// A checked group whose services have the settings of their images, and all their limits.
 ///

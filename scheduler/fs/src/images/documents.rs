@@ -229,6 +229,7 @@ struct RunConfig {
     labels: Option<BTreeMap<String, String>>,
     healthcheck: Option<RawHealthCheck>,
     stop_signal: Option<String>,
+    volumes: Option<BTreeMap<String, serde::de::IgnoredAny>>,
 }
 
 /// Its times are nanoseconds. A zero stands for the default.
@@ -360,6 +361,7 @@ impl RunConfig {
             cmd: list_words(self.cmd),
             health_check: self.healthcheck.and_then(|check| check.convert(&shell)),
             stop_signal: self.stop_signal.unwrap_or_default(),
+            volumes: self.volumes.unwrap_or_default().into_keys().collect(),
             shell,
             on_build: self.on_build.unwrap_or_default(),
             labels,

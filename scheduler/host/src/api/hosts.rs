@@ -20,6 +20,7 @@ use crate::cluster::rebalance;
 use crate::daemon::Daemon;
 use crate::error::{HostError, Result};
 use crate::membership::peers::FORWARDED;
+use crate::notices::remove_marker;
 
 type WithDaemon = State<Arc<Daemon>>;
 
@@ -131,8 +132,13 @@ async fn change_host(
     State(daemon): WithDaemon,
     actor: Actor,
     Path(which): Path<String>,
+    headers: HeaderMap,
     Json(request): Json<ChangeHost>,
 ) -> Result<Json<HostChange>> {
+    // Another host tells this one that an operator has drained it.
+    if actor.is_peer && headers.contains_key(FORWARDED) {
+        return remove_marker(&daemon.host).map(|()| Json(HostChange::default()));
+    }
     check_right_to_change(&daemon, &actor)?;
     let change = daemon.fleet()?.change_host(&which, &request).await?;
     daemon.health.forget_check();

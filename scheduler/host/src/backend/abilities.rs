@@ -15,6 +15,7 @@ pub(crate) enum Ability {
     Volumes,
     MountedImages,
     HostMounts,
+    MemoryMounts,
     Resize,
     Merge,
     ReadyInstances,
@@ -59,6 +60,11 @@ const TABLE: &[(Ability, &str, [Cell; 3])] = &[
         Yes,
         Yes,
         Refused("which shares no files with its host; copy them with `tidepool cp`"),
+    ]),
+    (Ability::MemoryMounts, "have --tmpfs or --shm-size", [
+        Yes,
+        Yes,
+        Refused("whose root can run `mount -t tmpfs` itself"),
     ]),
     (Ability::Resize, "be resized", [
         Yes,
@@ -140,7 +146,9 @@ pub(crate) fn check_parts(
     });
     let services = spec.group.as_ref().map(|_| Ability::Services);
     let mounts = spec.mounts.first().map(|_| Ability::HostMounts);
-    let mut needed = services.into_iter().chain(of_volumes).chain(mounts);
+    let in_memory = spec.shm_bytes.is_some() || !spec.tmpfs.is_empty();
+    let needed = services.into_iter().chain(of_volumes).chain(mounts);
+    let mut needed = needed.chain(in_memory.then_some(Ability::MemoryMounts));
     needed.try_for_each(|ability| ability.require(name, spec))
 }
 

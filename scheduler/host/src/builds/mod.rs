@@ -11,6 +11,7 @@ use axum::body::Body;
 use futures::StreamExt;
 use tidepool_basics::tasks;
 use tidepool_builder::{BuildError, remove_abandoned_sandboxes};
+use tidepool_fs::images::ImportLimits;
 use tidepool_host_client::HostClient;
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::teams::TeamInfo;
@@ -42,7 +43,6 @@ const RENEWAL_PAUSE: Duration = Duration::from_millis(GRACE_MS / 3);
 /// The builder walks trees by recursion.
 const STACK_BYTES: usize = 32 << 20;
 const MAX_KEY: usize = 128;
-const MAX_CONTEXT_BYTES: u64 = 16 << 30;
 /// An upload claims disk space in steps of this size.
 const SPACE_STEP: u64 = 64 << 20;
 
@@ -236,7 +236,7 @@ pub(crate) async fn upload_context(
     check_key(key)?;
     let staged = host.images.local.stage_import().await?;
     let path = staged.path().join("context");
-    let writing = "writing the context to disk";
+    let (writing, limit) = ("writing the context to disk", ImportLimits::default().bytes);
     let mut file = tokio::fs::File::create(&path).await.context(writing)?;
     let (mut pieces, mut bytes) = (archive.into_data_stream(), 0);
     while let Some(piece) = pieces.next().await {
@@ -244,10 +244,11 @@ pub(crate) async fn upload_context(
             piece.map_err(|e| HostError::invalid(format!("the upload was cut off: {e}")))?;
         let steps = bytes / SPACE_STEP;
         bytes += piece.len() as u64;
-        if bytes > MAX_CONTEXT_BYTES {
+        if bytes > limit {
             return Err(HostError::invalid(format!(
-                "a context has at most {} GiB; list what is not needed in .dockerignore",
-                MAX_CONTEXT_BYTES >> 30
+                "a context or a bind has at most {} GiB; a build can leave files out by \
+                 .dockerignore",
+                limit >> 30
             )));
         }
         if bytes / SPACE_STEP > steps {

@@ -13,11 +13,10 @@ use tokio::sync::mpsc::{self, Receiver};
 use crate::cluster::exec::ExecRelay;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::key::ENTRYPOINT_KEY;
 use crate::operations::exec::{check_request, run_exec};
 use crate::progress::{QUEUED_EVENTS, Reporter};
 
-/// The key of the command, so that it starts once.
-const KEY: &str = "entrypoint";
 /// A command that fails at once has its end reported with its start, or within this time.
 const EARLY_END: Duration = Duration::from_millis(100);
 
@@ -39,7 +38,7 @@ pub(crate) async fn find_entrypoint(
     let command = check_request(ExecRequest {
         argv,
         background: true,
-        key: KEY.into(),
+        key: ENTRYPOINT_KEY.into(),
         ..ExecRequest::default()
     })?;
     Ok(Some(command))

@@ -22,10 +22,11 @@ use crate::cluster::mover::plan_drain;
 use crate::cluster::removal::remove_host;
 use crate::error::{HostError, Result};
 use crate::host::Host;
-use crate::host::listing::list_living_everywhere;
+use crate::host::listing::{count_on_namesakes, list_living_everywhere};
 use crate::membership::Membership;
 use crate::membership::invitation::Invitation;
 use crate::membership::spot_token::SpotToken;
+use crate::notices::remove_marker;
 
 /// The time between two looks at a sandbox that moves.
 const MOVE_POLL: Duration = Duration::from_millis(50);
@@ -46,6 +47,7 @@ impl Fleet<'_> {
     pub(crate) async fn list_hosts(&self) -> Result<Vec<HostInfo>> {
         let sandboxes = list_living_everywhere(self.host).await?;
         let Hosts { hosts, loads } = self.host.store.client.hosts_with_loads().await?;
+        let of_namesakes = count_on_namesakes(self.host, &hosts).await;
         let describe = |host: HostRecord| {
             let profile = host.profile.unwrap_or_default();
             let memory = (loads.iter().find(|load| load.host == host.id)).map(|load| {
@@ -61,7 +63,9 @@ impl Fleet<'_> {
                 state: HostState::of(host.state)
                     .map_or("unknown", HostState::name)
                     .to_owned(),
-                sandboxes: sandboxes.iter().filter(is_there).count() as u64,
+                sandboxes: (of_namesakes.get(&host.id[..]).copied())
+                    .unwrap_or(sandboxes.iter().filter(is_there).count())
+                    as u64,
                 is_this: host.id == self.membership.id.0[..],
                 name: host.name,
                 addr: host.addr,
@@ -156,8 +160,37 @@ impl Fleet<'_> {
         if state == HostState::Removed {
             return remove_host(self.operator, id).await;
         }
+        if state == HostState::Draining {
+            self.take_over_drain(id).await?;
+        }
         self.operator.change_host(id, state).await?;
         Ok(HostChange::default())
+    }
+
+    /// Tells a host that drains for a cloud's notice that an operator wants the drain too.
+    async fn take_over_drain(&self, id: HostId) -> Result<()> {
+        if id == self.membership.id {
+            return remove_marker(self.host);
+        }
+        let hosts = self.host.store.client.hosts().await?;
+        let draining =
+            |host: &&HostRecord| host.id == id.0[..] && host.state == HostState::Draining.code();
+        if let Some(addr) = hosts
+            .iter()
+            .find(draining)
+            .and_then(|host| host.addr.parse().ok())
+        {
+            let request = ChangeHost {
+                state: HostState::Draining.name().into(),
+            };
+            let told = self
+                .membership
+                .peers
+                .ask(addr, calls::change_host(&id.to_string(), &request));
+            // A machine that is gone needs no word.
+            let _ = tokio::time::timeout(DIAL_TIME, told).await;
+        }
+        Ok(())
     }
 
     /// Tells where a drain of a host would move its sandboxes, and which ones would stay.
@@ -178,6 +211,7 @@ impl Fleet<'_> {
         request: &EvacuateHost,
     ) -> Result<Evacuation> {
         let id = self.find_host(which).await?;
+        self.take_over_drain(id).await?;
         self.operator.change_host(id, HostState::Draining).await?;
         if id == self.membership.id {
             return leave_machine(self.host, request).await;

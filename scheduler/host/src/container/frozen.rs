@@ -15,8 +15,8 @@ use tidepool_inspector::{FileEffects, ThawWatch};
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::ChangeKind;
 use tidepool_proto::manifest::ProcessImage;
-use tidepool_runtime::SandboxError;
 use tidepool_runtime::signs_of_life::is_killed;
+use tidepool_runtime::{SandboxError, SandboxName};
 use tidepool_scheduler_core::capture_policy::{ProcessDemand, ProcessPlan};
 use tidepool_scheduler_core::groups::volumes::VOLUMES_DIR;
 
@@ -24,8 +24,8 @@ use crate::backend::capturer::MAX_CHANGES;
 use crate::container::files::{CapturedFiles, describe_outside_writer};
 use crate::container::group::images::{GroupImages, join_dumps};
 use crate::container::layout::select_below;
-use crate::container::member::WatchedDump;
 use crate::container::member::dump::{ProcessDump, Settling};
+use crate::container::member::{ObservedMember, WatchedDump};
 use crate::container::memory::dumps::DumpDir;
 use crate::container::observed::{CaptureContext, Look, ObservedSandbox, Work};
 use crate::engine::Stage;
@@ -47,7 +47,7 @@ pub(crate) struct FrozenCapture {
 pub(crate) struct SandboxDump {
     /// The new images, by the positions of their members.
     members: BTreeMap<usize, ProcessDump>,
-    /// The directory with the connections of a group.
+    /// The directory with the connections and the mounted volumes of a group.
     shared: Option<StagingDir>,
 }
 
@@ -204,6 +204,7 @@ impl CaptureContext<'_> {
         let mut dump = None;
         let mut is_touched = false;
         if !work.list_due().is_empty() {
+            self.add_holders_of_lost_files(work).await?;
             self.reserve_dirs(work, &mut dirs, true).await?;
             dump = Some(self.dump_members(dirs, &look).await?);
             // CRIU works inside the roots, and a member runs between two tries of its dump.
@@ -261,9 +262,6 @@ impl CaptureContext<'_> {
             let text = "an agent is in the middle of an answer; try again";
             return Err(HostError::new(ErrorKind::Unavailable, text));
         }
-        if let Err(e) = self.check_volumes().await {
-            return self.accept_failure(e, None).map(Err);
-        }
         let positions = Vec::from_iter(dirs.by_position.keys().copied());
         let mut runs = Vec::new();
         for (position, dir) in dirs.by_position {
@@ -283,13 +281,7 @@ impl CaptureContext<'_> {
         let mut shared = None;
         if layout.group.is_some() {
             let dir = shared.insert(StagingDir::create(&host.staging_dir, "dump.")?);
-            let names = Vec::from_iter(members.iter().map(|own| own.name.clone()));
-            if let Err(e) = host
-                .runtime
-                .groups()
-                .save_connections(&names, dir.path())
-                .await
-            {
+            if let Err(e) = self.save_shared_state(dir.path()).await {
                 return self.accept_failure(e, None).map(Err);
             }
         }
@@ -299,23 +291,42 @@ impl CaptureContext<'_> {
         }))
     }
 
-    async fn check_volumes(&self) -> Result<(), SandboxError> {
-        let mut users = Vec::new();
-        for (position, member) in self.sandbox.members.iter().enumerate() {
-            let sources = self.sandbox.layout.list_sources(position);
-            if let Some(service) = member.service.clone().filter(|_| !sources.is_empty()) {
-                users.push((member.name.clone(), service, sources));
+    /// Lists the container and the service of each member that mounts volumes, if any does.
+    fn list_volume_users(&self) -> Option<Vec<Option<(SandboxName, String)>>> {
+        let describe = |(position, member): (usize, &ObservedMember)| {
+            let has_volumes = !self.sandbox.layout.list_sources(position).is_empty();
+            let service = member.service.clone().filter(|_| has_volumes)?;
+            Some((member.name.clone(), service))
+        };
+        let users = Vec::from_iter(self.sandbox.members.iter().enumerate().map(describe));
+        users.iter().any(Option::is_some).then_some(users)
+    }
+
+    async fn add_holders_of_lost_files(&self, work: &mut Work) -> Result<()> {
+        let users = self.list_volume_users();
+        let Some(users) = users.filter(|users| work.list_due().len() < users.len()) else {
+            return Ok(());
+        };
+        let (groups, files) = (self.sandbox.host.runtime.groups(), &self.sandbox.files);
+        for position in groups.list_holders(users, files.dir.upper()).await? {
+            if !work.is_due(position) {
+                work.make_due(
+                    position,
+                    "it holds a file of a volume that has lost its name",
+                );
             }
         }
-        if users.is_empty() {
-            return Ok(());
+        Ok(())
+    }
+
+    /// Saves what the members of a group have in common, after their dumps.
+    async fn save_shared_state(&self, dir: &Path) -> Result<(), SandboxError> {
+        let (groups, files) = (self.sandbox.host.runtime.groups(), &self.sandbox.files);
+        if let Some(users) = self.list_volume_users() {
+            groups.save_volumes(users, files.dir.upper(), dir).await?;
         }
-        self.sandbox
-            .host
-            .runtime
-            .groups()
-            .check_volumes(users)
-            .await
+        let names = Vec::from_iter(self.sandbox.members.iter().map(|own| own.name.clone()));
+        groups.save_connections(&names, dir).await
     }
 
     /// Returns the reason of a failed dump if the turn goes on with its files, or else the error.

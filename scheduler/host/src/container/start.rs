@@ -14,7 +14,7 @@ use crate::backend::instance::Member;
 use crate::backend::{Adoption, Launch, Started, offer_files_only};
 use crate::container::capturer::ContainerCapturer;
 use crate::container::files::SandboxFiles;
-use crate::container::group::members::plan_members;
+use crate::container::group::members::{locate_files, plan_members};
 use crate::container::host::ContainerHost;
 use crate::container::instance::ContainerInstance;
 use crate::container::layout::Layout;
@@ -62,10 +62,10 @@ impl<'a> Starter<'a> {
             SandboxFiles::open(self.host, self.launch, Some(staged.files.index.clone())),
             self.claim_members(staged.is_new),
         );
-        let (files, starters) = (files?, starters?);
+        let (files, mut starters) = (files?, starters?);
         let members = match &staged.processes {
             Some(processes) => {
-                let restored = self.restore_members(&starters, processes, report);
+                let restored = self.restore_members(&mut starters, processes, report);
                 restored.await.map_err(offer_files_only)?
             }
             None => self.start_inits(&starters, report).await?,
@@ -104,6 +104,10 @@ impl<'a> Starter<'a> {
         let warnings = members.map(|member| self.host.runtime.read_restore_warnings(&member.name));
         let (lost, at_risk): (Vec<_>, Vec<_>) =
             (warnings.map(|own| (own.lost_identities, own.programs_at_risk))).unzip();
+        let at_risk = match has_processes {
+            true => at_risk,
+            false => Vec::from_iter(starters.iter().map(|own| own.member.lacking.clone())),
+        };
         let lost = (self.layout.join_lines(lost.into_iter())).or(files.lost_numbers.clone());
         Ok(Started {
             identity_lost: lost.filter(|_| has_processes),
@@ -208,10 +212,20 @@ impl<'a> Starter<'a> {
     /// Leaves all members frozen, with their connections.
     async fn restore_members(
         &self,
-        starters: &[MemberStarter<'_>],
+        starters: &mut [MemberStarter<'_>],
         staged: &StagedProcesses,
         report: &Reporter,
     ) -> Result<Vec<ObservedMember>> {
+        let (groups, mut volumes) = (self.host.runtime.groups(), None);
+        if let Some(group) = &staged.group {
+            let files = locate_files(self.launch)?;
+            volumes = groups.prepare_volumes(files, group.shared.path()).await?;
+        }
+        if let Some(volumes) = &volumes {
+            for (position, starter) in starters.iter_mut().enumerate() {
+                volumes.replace_mounts(position, &mut starter.member.spec.mounts);
+            }
+        }
         let mut restores = Vec::new();
         for (starter, images) in starters.iter().zip(&staged.members) {
             restores.push(starter.restore_processes(images, &staged.whole.compat, report));
@@ -219,7 +233,9 @@ impl<'a> Starter<'a> {
         let members = self.collect_members(join_all(restores).await)?;
         if let Some(group) = &staged.group {
             let names = Vec::from_iter(members.iter().map(|member| member.name.clone()));
-            let groups = self.host.runtime.groups();
+            if let Some(volumes) = volumes {
+                groups.finish_volumes(volumes, &names).await?;
+            }
             (groups.rebuild_connections(&names, group.shared.path())).await?;
         }
         Ok(members)

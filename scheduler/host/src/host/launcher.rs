@@ -27,6 +27,7 @@ use crate::progress::Reporter;
 use crate::sandbox::deaths::DeathWatch;
 use crate::sandbox::file_job::discard_job;
 use crate::sandbox::log_keeper::keep_saving_log;
+use crate::sandbox::main_command::watch_main_command;
 use crate::sandbox::members::find_member;
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::proxy::{RunningEgress, RunningProxy};
@@ -315,6 +316,7 @@ impl Launcher {
                 self.context.clone(),
                 sandbox.clone(),
             ))),
+            _main_watch: watch_main_command(&self.context, sandbox),
             _death_watch: DeathWatch::start(sandbox.id, instance.clone(), self.deaths.clone()),
             jobs: OpenJobs::default(),
             are_jobs_unlisted: false,

@@ -44,6 +44,34 @@ pub(crate) async fn list_living_everywhere(host: &Host) -> Result<Vec<SandboxInf
     Ok(living)
 }
 
+/// Counts the sandboxes of each host that shares its name, by its id. A sandbox's description has
+/// only that name.
+pub(crate) async fn count_on_namesakes(
+    host: &Host,
+    hosts: &[HostRecord],
+) -> HashMap<Vec<u8>, usize> {
+    let is_present = |other: &&HostRecord| other.state != HostState::Removed.code();
+    let present = hosts.iter().filter(is_present);
+    let has_namesake = |one: &&HostRecord| {
+        present
+            .clone()
+            .any(|other| other.name == one.name && other.id != one.id)
+    };
+    let (all, mut counts) = (SandboxRange::default(), HashMap::new());
+    for one in Vec::from_iter(present.clone().filter(has_namesake)) {
+        let has_lease = HostState::of(one.state).is_some_and(HostState::has_lease);
+        let mut held = match &host.membership {
+            Some(own) if one.id == own.id.0[..] => list_living_here(host, &all).await.ok(),
+            Some(own) if has_lease => ask_host(&own.peers, one, &all).await,
+            _ => None,
+        }
+        .unwrap_or_default();
+        held.retain(|sandbox| sandbox.state != SandboxState::Dead);
+        counts.insert(one.id.to_vec(), held.len());
+    }
+    counts
+}
+
 /// Lists a page of the sandboxes of all hosts, in the store's order.
 pub(crate) async fn list_page(
     host: &Host,
@@ -241,6 +269,7 @@ fn prefer_living(known: Vec<SandboxInfo>, mut elsewhere: Vec<SandboxInfo>) -> Ve
         // This host has just read these from the store. The other host may not know of a change.
         Some(living) => SandboxInfo {
             lifetime: known.lifetime,
+            main_command: known.main_command.or(living.main_command),
             labels: known.labels,
             retention_labels: known.retention_labels,
             ..living

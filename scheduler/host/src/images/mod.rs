@@ -83,8 +83,9 @@ pub struct Images {
     pub(crate) records: Arc<ImageRecords>,
     pub(crate) puller: Puller,
     pub(crate) local: LocalImages,
-    /// Held during an import.
-    importing: tokio::sync::Mutex<()>,
+    /// An import holds a permit of the first, and the upload of a context one of the second.
+    importing: tokio::sync::Semaphore,
+    importing_contexts: tokio::sync::Semaphore,
 }
 
 impl Images {
@@ -102,7 +103,8 @@ impl Images {
             store,
             records,
             local,
-            importing: tokio::sync::Mutex::default(),
+            importing: tokio::sync::Semaphore::new(1),
+            importing_contexts: tokio::sync::Semaphore::new(4),
         }
     }
 
@@ -258,7 +260,12 @@ impl Images {
         request: ImportImage,
         report: Reporter,
     ) -> Result<ImageInfo> {
-        let _importing = self.importing.lock().await;
+        // The context of a build must not wait for an image that has nothing to do with it.
+        let queue = match request.name.starts_with(HIDDEN_PREFIX) {
+            true => &self.importing_contexts,
+            false => &self.importing,
+        };
+        let _importing = queue.acquire().await;
         let staged = self.local.stage_import().await?;
         let upload = self.store.upload(None, Priority::new(Urgency::Bulk));
         let imported = self.unpack_image(&request, &staged, &upload, report).await;

@@ -28,6 +28,14 @@ const TOLERATED_FAILURES: u32 = 3;
 /// the boot.
 const MARKER_FILE: &str = "noticed";
 
+/// Without the marker, a drain of this host is an operator's, and outlasts any notice.
+pub(crate) fn remove_marker(host: &Host) -> Result<()> {
+    match std::fs::remove_file(host.state.root().join(MARKER_FILE)) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        removed => removed.context("removing the note of a cloud's notice"),
+    }
+}
+
 pub(crate) struct NoticeWatch {
     host: Arc<Host>,
     marker: PathBuf,
@@ -113,7 +121,15 @@ impl NoticeWatch {
 
     /// Leaves an operator's drain unmarked, so that it outlasts the notice.
     async fn keep_draining(&self) -> Result<()> {
-        if self.host.require_membership()?.moves.is_draining() {
+        let membership = self.host.require_membership()?;
+        if membership.moves.is_draining() {
+            return Ok(());
+        }
+        // This host learns of a drain only with its next lease.
+        let hosts = self.host.store.client.hosts().await?;
+        let own = hosts.iter().find(|host| host.id == membership.id.0[..]);
+        if own.is_some_and(|own| own.state == HostState::Draining.code()) {
+            membership.request_renewal();
             return Ok(());
         }
         let boot = read_boot_id().unwrap_or_default();
@@ -126,6 +142,6 @@ impl NoticeWatch {
 
     async fn end_drain(&self, cause: &str) -> Result<()> {
         change_own_state(&self.host, HostState::Active, cause).await?;
-        std::fs::remove_file(&self.marker).context("removing the note of a cloud's notice")
+        remove_marker(&self.host)
     }
 }

@@ -111,6 +111,18 @@ impl Attachments {
         for (name, tree) in &images {
             round = round.lower(host.images.load_image_round(name, *tree).await?);
         }
+        for context in own
+            .iter()
+            .flat_map(OwnVolumes::list_contexts)
+            .cloned()
+            .collect::<Vec<_>>()
+        {
+            round = round.lower(
+                host.images
+                    .load_image_round(&context.name, context.tree)
+                    .await?,
+            );
+        }
         let default = (record.spec.group.as_ref()).map_or(0, |plan| find_default(&plan.group));
         let image = images[default].1;
         let volumes = Volumes(&host.store);
@@ -143,6 +155,7 @@ impl Attachments {
         let mut paths = Vec::from_iter(mounts.iter().map(|mount| mount.info.path.clone()));
         let service = record.choose_service(None)?;
         let mut others = Vec::from_iter(request.mounts.iter().map(|mount| &mount.target));
+        others.extend(request.tmpfs.iter().map(|tmpfs| &tmpfs.target));
         if let Some(service) = service {
             others.extend(service.mounts.iter().map(|mount| &mount.target));
             others.extend(service.tmpfs.iter().map(|tmpfs| &tmpfs.target));

@@ -21,6 +21,7 @@ use crate::host::Host;
 use crate::key::generate_key;
 use crate::operations::checkpoint::take_checkpoint;
 use crate::sandbox::Sandbox;
+use crate::sandbox::commands::describe_request;
 use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::members::list_running;
 use crate::turn::command::FinishedCommand;
@@ -204,22 +205,8 @@ pub(crate) async fn list_jobs(host: &Host, which: &str) -> Result<Vec<JobInfo>> 
 }
 
 fn describe_job(service: Option<String>, pid: u32, details: JobDetails) -> JobInfo {
-    let text = |bytes: &Vec<u8>| String::from_utf8_lossy(bytes).into_owned();
-    let request = details.request;
     JobInfo {
-        request: ExecRequest {
-            argv: request.argv.iter().map(text).collect(),
-            env: request.env.iter().map(text).collect(),
-            cwd: request.cwd.as_ref().map(text),
-            user: request.user,
-            tty: request.tty.map(|(cols, rows)| Resize { cols, rows }),
-            stdin: request.stdin,
-            background: true,
-            timeout_ms: request.timeout_ms,
-            key: request.job,
-            service,
-            ..ExecRequest::default()
-        },
+        request: describe_request(service, details.request),
         pid,
         stdin_bytes: details.stdin_len,
         stdout_bytes: details.stdout_len,

@@ -29,7 +29,9 @@ use crate::operations::attach::{self, Attachments};
 use crate::operations::egress::apply_policy;
 use crate::operations::groups::plan::plan_group;
 use crate::operations::groups::start_order::start_new_group;
-use crate::operations::image_settings::{check_user, make_workdir};
+use crate::operations::image_settings::{
+    check_user, list_differences, make_volume_dirs, make_workdir,
+};
 use crate::operations::isolation::{add_need, choose_isolation, choose_memory};
 use crate::operations::lifecycle::discard_sandbox;
 use crate::operations::lifetimes::{announce_lifetime, begin_lifetime};
@@ -37,6 +39,7 @@ use crate::operations::quotas::{QuotaShare, fit_default_memory, limit_cpus};
 use crate::operations::repeated::{describe_complete, find_made};
 use crate::progress::Reporter;
 use crate::sandbox::ignore_rules::{find_profile, list_ignore_rules};
+use crate::sandbox::main_command::plan_main_command;
 use crate::sandbox::origin::Origin;
 use crate::sandbox::record::{SandboxRecord, check_annotation};
 use crate::sandbox::unknown_fields::UnknownFields;
@@ -59,6 +62,8 @@ pub(crate) async fn create_sandbox(
     host.check_needs(&request.needs)?;
     check_labels(&request.labels).map_err(HostError::invalid)?;
     attach::check_request(&request)?;
+    // A request of an earlier release lacks this field, and its retry must be recognised.
+    let main_command = plan_main_command(request.main_key.take(), request.remove_after_main)?;
     let origin = Origin::of(&request.key, &request)?;
     let team = admit_to_team(host, &request.name).await?;
     let (group, image) = match Box::pin(plan_group(host, &mut request, &report)).await? {
@@ -70,8 +75,13 @@ pub(crate) async fn create_sandbox(
     };
     let workdir = Some(request.cwd.as_ref().unwrap_or(&image.cwd).clone());
     let workdir = workdir.filter(|dir| dir.len() > 1);
+    let declared = (group.as_ref()).map_or(vec![image.volumes.clone()], |own| own.declared.clone());
     let mut record = build_record(host, &request, image, origin, team.as_ref())?;
     join_team(&mut record, team.as_ref());
+    record.main_command = main_command;
+    if request.has_container_settings() || request.remove_after_main {
+        record.add_need(needs::CONTAINER_SETTINGS);
+    }
     let own = group.map(|group| group.complete_record(host, &mut record, team.as_ref()));
     let own = own.transpose()?;
     check_parts(&record.name, &record.spec, attach::list_accesses(&request))?;
@@ -102,6 +112,7 @@ pub(crate) async fn create_sandbox(
         }
     };
     let mut state = sandbox.lock_turn_state().await;
+    let mut warnings = Vec::new();
     let started = async {
         let epoch = state.epoch;
         let running = match &mut attachments {
@@ -112,7 +123,11 @@ pub(crate) async fn create_sandbox(
         if let Some(dir) = &workdir {
             make_workdir(&running.init, dir).await?;
         }
-        Box::pin(start_new_group(host, running, &report)).await?;
+        make_volume_dirs(running.instance.list_members(), &declared).await?;
+        warnings = Box::pin(start_new_group(host, running, &report)).await?;
+        if !sandbox.record.spec.ulimits.is_empty() {
+            warnings = list_differences(&running.init, &[]).await?;
+        }
         host.publish_running(&sandbox, &state).await;
         let creation = FinishedCommand {
             // The programs of a group run already, and may hold what no dump can keep.
@@ -129,7 +144,9 @@ pub(crate) async fn create_sandbox(
         discard_sandbox(host, &sandbox, &mut state).await;
         return Err(e.context(format!("creating {name}")));
     }
-    Ok(host.sandboxes.describe(&sandbox))
+    let mut info = host.sandboxes.describe(&sandbox);
+    info.warnings.extend(warnings);
+    Ok(info)
 }
 
 /// Checks a request, and completes it with the image's settings and this host's limits.
@@ -188,6 +205,7 @@ fn build_record(
         sleep_after_s: request.sleep_after_s,
         lifetime,
         has_expired: false,
+        main_command: None,
         labels: request.labels.clone(),
         needs: request.needs.clone(),
         volumes: Vec::new(),
@@ -345,6 +363,10 @@ fn build_spec(
         pids: request.pids,
         disk_bytes: request.disk_bytes,
         cpu_millis: request.cpu_millis,
+        shm_bytes: request.shm_bytes,
+        tmpfs: request.tmpfs.clone(),
+        ulimits: request.ulimits.clone(),
+        extra_hosts: request.extra_hosts.clone(),
         network: match (
             request.network || request.egress.is_some() || !request.model_at.is_empty(),
             request.private_networks,

@@ -366,6 +366,7 @@ fn build_record(
         sleep_after_s: parent.record.sleep_after_s,
         lifetime: None,
         has_expired: false,
+        main_command: None,
         labels: parent.record.labels.clone(),
         needs: parent.present_record().needs,
         volumes: parent.record.list_volumes_of_fork(),

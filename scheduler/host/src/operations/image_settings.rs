@@ -1,15 +1,16 @@
-//! The user and the working directory of an image, for new sandboxes and for services of groups.
+//! Checks and prepares what an image expects, for new sandboxes and for services of groups.
 
 use tidepool_proto::api::ImageInfo;
 use tidepool_proto::api::files::FILE_TOOL;
-use tidepool_runtime::{InitClient, JobRequest};
+use tidepool_runtime::{Finished, InitClient, JobRequest, SandboxError};
 
+use crate::backend::instance::Member;
 use crate::error::{HostError, Result};
 use crate::key::{FILE_JOB_PREFIX, generate_key};
 use crate::sandbox::file_job::check_exit;
 
-/// The most bytes that are kept of the file tool's output.
-const MAX_REASON: usize = 1024;
+/// The most bytes that are kept of each output stream of a helper.
+const MAX_OUTPUT: usize = 4096;
 
 /// Refuses a user of the image as whom no command could start.
 pub(super) fn check_user(image: &ImageInfo) -> Result<()> {
@@ -25,19 +26,58 @@ pub(super) fn check_user(image: &ImageInfo) -> Result<()> {
     Ok(())
 }
 
+/// Like a file job, a helper has no turn, and the next daemon discards it.
+pub(super) async fn run_helper(
+    init: &InitClient,
+    mut request: JobRequest,
+) -> Result<Finished, SandboxError> {
+    let id = generate_key(FILE_JOB_PREFIX);
+    request.job.clone_from(&id);
+    let finished = init.spawn(request).await?.wait(MAX_OUTPUT).await?;
+    init.forget(&id).await.map(|()| finished)
+}
+
+/// Returns a warning for each difference from Docker that a command is going to meet.
+pub(super) async fn list_differences(init: &InitClient, command: &[String]) -> Result<Vec<String>> {
+    let tool = [FILE_TOOL[0], "differences"].into_iter();
+    let request = JobRequest {
+        argv: (tool
+            .chain(command.iter().map(String::as_str))
+            .map(Vec::from))
+        .collect(),
+        user: Some("0".into()),
+        ..JobRequest::default()
+    };
+    let output = match run_helper(init, request).await {
+        // The start of the command reports a missing working directory.
+        Err(SandboxError::Refused { .. }) => Vec::new(),
+        finished => finished?.stdout,
+    };
+    Ok((String::from_utf8_lossy(&output).lines().map(String::from)).collect())
+}
+
+/// Makes the directories that the image of each member names as `VOLUME`s, as Docker does.
+pub(super) async fn make_volume_dirs(members: &[Member], declared: &[Vec<String>]) -> Result<()> {
+    for (member, dirs) in members.iter().zip(declared) {
+        for dir in dirs {
+            if !member.inside.has_file(dir).await {
+                make_workdir(&member.init, dir).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Makes the working directory if the image lacks it, as container engines do.
 pub(super) async fn make_workdir(init: &InitClient, dir: &str) -> Result<()> {
-    let id = generate_key(FILE_JOB_PREFIX);
     let argv = FILE_TOOL.into_iter().chain(["mkdir", dir]);
     let request = JobRequest {
-        job: id.clone(),
         argv: argv.map(Vec::from).collect(),
         cwd: Some(b"/".to_vec()),
         user: Some("0".into()),
         ..JobRequest::default()
     };
-    let finished = init.spawn(request).await?.wait(MAX_REASON).await?;
-    init.forget(&id).await?;
+    let finished = run_helper(init, request).await?;
     // Commands that name another directory still work.
     if let Err(e) = check_exit(finished.status, &finished.stderr)
         && e.errno != Some(libc::EEXIST)

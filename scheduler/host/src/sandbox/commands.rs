@@ -4,7 +4,7 @@
 use parking_lot::{Mutex, MutexGuard};
 use tidepool_proto::api::*;
 use tidepool_proto::turn::RequestDigest;
-use tidepool_runtime::JobControl;
+use tidepool_runtime::{JobControl, JobRequest};
 use tokio::sync::{mpsc, watch};
 
 /// The longest command line that is shown, in bytes.
@@ -14,6 +14,24 @@ pub(crate) const MAX_COMMAND: usize = 200;
 pub(crate) fn describe_command(argv: &[String]) -> String {
     let line = shlex::try_join(argv.iter().map(String::as_str));
     super::shorten(&line.unwrap_or_else(|_| argv.join(" ")), MAX_COMMAND)
+}
+
+/// Returns the request that attaches to a job of init.
+pub(crate) fn describe_request(service: Option<String>, job: JobRequest) -> ExecRequest {
+    let text = |bytes: &Vec<u8>| String::from_utf8_lossy(bytes).into_owned();
+    ExecRequest {
+        argv: job.argv.iter().map(text).collect(),
+        env: job.env.iter().map(text).collect(),
+        cwd: job.cwd.as_ref().map(text),
+        user: job.user,
+        tty: job.tty.map(|(cols, rows)| Resize { cols, rows }),
+        stdin: job.stdin,
+        background: true,
+        timeout_ms: job.timeout_ms,
+        key: job.job,
+        service,
+        ..ExecRequest::default()
+    }
 }
 
 /// A command whose turn is under way.

@@ -15,6 +15,7 @@ pub(crate) mod incidents;
 mod life;
 pub(crate) mod limits;
 pub(crate) mod log_keeper;
+pub(crate) mod main_command;
 pub(crate) mod members;
 mod notices;
 pub(crate) mod open_jobs;
@@ -97,6 +98,8 @@ pub struct Sandbox {
     running_commands: RunningCommands,
     file_tools: FileTools,
     pub(crate) log_keeper: LogKeeper,
+    /// A request for its main command has ended.
+    pub(crate) main_ended: tokio::sync::Notify,
     order: Arc<TurnOrder>,
     metrics: SandboxMetrics,
     staged_ahead: tokio::sync::Mutex<Option<StagedAhead>>,
@@ -191,6 +194,8 @@ pub struct RunningSandbox {
     /// Keeps the checkpoints of `turn/idle.rs` going.
     pub(crate) _idle_checkpoints: DropGuard,
     pub(crate) _log_keeper: AbortOnDropHandle<()>,
+    /// None for a sandbox without a main command.
+    pub(crate) _main_watch: Option<AbortOnDropHandle<()>>,
     /// Answers at E2B's port inside. None for a sandbox that is not of the E2B gateway.
     pub(crate) _envd_port: Option<AbortOnDropHandle<()>>,
     /// The record in its directory.
@@ -286,6 +291,7 @@ impl Sandbox {
             running_commands: RunningCommands::default(),
             file_tools: FileTools::default(),
             log_keeper: LogKeeper::default(),
+            main_ended: Default::default(),
             order: TurnOrder::new(&config.answers),
             metrics: SandboxMetrics::default(),
             staged_ahead: tokio::sync::Mutex::default(),
@@ -326,6 +332,7 @@ impl Sandbox {
                 .sleep
                 .since_ms()
                 .filter(|_| p.life.state() == SandboxState::Dead),
+            main_command: self.settings.main_command(),
             lifetime: self.settings.lifetime(),
             labels: self.settings.labels(),
             retention_labels: self.settings.retention_labels(),

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tidepool_egress::Authority;
 use tidepool_proto::api::egress::EgressPolicy;
 use tidepool_proto::api::volumes::{AttachedVolume, VolumeAccess};
-use tidepool_proto::api::{Lifetime, ResultDurability};
+use tidepool_proto::api::{Lifetime, MainCommand, ResultDurability};
 use tidepool_proto::labels::Labels;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::needs::is_of_later_release;
@@ -102,6 +102,9 @@ pub struct SandboxRecord {
     /// Its removal at the end of its lifetime has begun, and no renewal can stop that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_expired: bool,
+    /// Its exit code is current only in the store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub main_command: Option<MainCommand>,
     /// The labels of its creation. They never change, and select no retention rule.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,

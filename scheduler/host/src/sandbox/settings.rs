@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use tidepool_proto::api::{Lifetime, SandboxLimits};
+use tidepool_proto::api::{Lifetime, MainCommand, SandboxLimits};
 use tidepool_proto::labels::Labels;
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 use tidepool_store_client::operator::retention::read_labels;
@@ -24,6 +24,7 @@ struct Known {
     lifetime: (u64, Option<Lifetime>),
     /// They are as new as `lifetime`.
     limits: SandboxLimits,
+    main_command: Option<MainCommand>,
     /// The record, if it has got its first rules since this host learned of the sandbox.
     filtered: Option<Box<SandboxRecord>>,
     retention_labels: (u64, Labels),
@@ -36,6 +37,7 @@ impl Settings {
         let known = Known {
             lifetime: (0, record.lifetime),
             limits: read_limits(&record.spec),
+            main_command: record.main_command.clone(),
             filtered: None,
             retention_labels: (0, Labels::new()),
             advanced_at: None,
@@ -70,6 +72,7 @@ impl Settings {
         if known.lifetime.0 <= version {
             known.lifetime = (version, record.lifetime);
             known.limits = read_limits(&record.spec);
+            known.main_command.clone_from(&record.main_command);
             let has_new_rules = record.egress.is_some() && !self.began_filtered;
             known.filtered = has_new_rules.then(|| record.clone().into());
         }
@@ -92,6 +95,10 @@ impl Settings {
 
     pub(crate) fn lifetime(&self) -> Option<Lifetime> {
         self.known.lock().lifetime.1
+    }
+
+    pub(crate) fn main_command(&self) -> Option<MainCommand> {
+        self.known.lock().main_command.clone()
     }
 
     /// Returns the limits of its next start. `Sandbox::record` may have those from before a resize.

@@ -121,7 +121,7 @@ async fn start_init(
     let request = Request::Start(Box::new(Start {
         spec: launch.spec.clone(),
         init_key: launch.init_key,
-        files: FirstFiles::new(&launch.spec.hostname, launch.spec.network),
+        files: FirstFiles::new(&launch.spec.hostname, launch.spec),
         base: tree.map(|tree| (serial, tree)),
         disk_bytes: guest.identity.shape.disk_bytes,
         is_new_fork: launch.is_new_fork,

@@ -207,7 +207,7 @@ fn run_criu(target: &CriuTarget, survey: &Survey, freezer: Option<&CriuFreezer>)
     let archives = (target.shortcuts.is_on(Shortcut::TmpfsArchives))
         .then(|| TmpfsArchives::plan(&mounts, init_pid, record.ids))
         .flatten();
-    let mut external = mounts.list_external(&survey.sandbox().root);
+    let mut external = mounts.list_external(&survey.sandbox().root, survey.list_volume_points());
     external.extend(archives.iter().flat_map(TmpfsArchives::list_external));
     fs::write(target.images.join(DESCRIPTORS.0), DESCRIPTORS.1).context(cannot_prepare)?;
     let config = work.join("criu.conf");

@@ -76,7 +76,7 @@ fn prepare_bundle(
 ) -> Result<CallWatch> {
     let (root, hostname) = (&record.layers.merged, spec.hostname_or(&record.name));
     run_as_root_inside(record.ids, || {
-        FirstFiles::new(hostname, spec.network).write_network_files(root, true)
+        FirstFiles::new(hostname, spec).write_network_files(root, true)
     })?;
     let mut config: Value = read_json(&bundle.join("config.json"), MAX_CONFIG_BYTES)?;
     if let Some(all) = config["mounts"].as_array_mut() {

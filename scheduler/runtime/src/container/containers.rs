@@ -156,7 +156,7 @@ impl Containers {
             let filter = self.call_filters.find(spec, self.resources.init_digest());
             let record = self.create_resources(name, spec, layers, filter).await?;
             let (root, ids) = (layers.merged.clone(), record.ids);
-            let files = FirstFiles::new(spec.hostname_or(name), spec.network);
+            let files = FirstFiles::new(spec.hostname_or(name), spec);
             let hosts = (spec.member.as_ref().filter(|_| is_new)).map(|own| own.hosts.clone());
             let write = move || {
                 files.write(&root, is_new)?;

@@ -11,28 +11,10 @@ use crate::root::device_number::DEVICE_PATH;
 use crate::root::stage::Stage;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
-use tidepool_proto::api::groups::TmpfsMount;
+use tidepool_proto::api::groups::{CAPABILITIES, TmpfsMount};
 
 /// The path of init inside the sandbox.
 pub(super) const INIT_PATH: &str = "/.tidepool/init";
-
-/// The capabilities of jobs: the default of container engines.
-const CAPABILITIES: &[&str] = &[
-    "CAP_AUDIT_WRITE",
-    "CAP_CHOWN",
-    "CAP_DAC_OVERRIDE",
-    "CAP_FOWNER",
-    "CAP_FSETID",
-    "CAP_KILL",
-    "CAP_MKNOD",
-    "CAP_NET_BIND_SERVICE",
-    "CAP_NET_RAW",
-    "CAP_SETFCAP",
-    "CAP_SETGID",
-    "CAP_SETPCAP",
-    "CAP_SETUID",
-    "CAP_SYS_CHROOT",
-];
 
 /// Files that tell about the host. Directories are not among them: the OCI runtime covers each
 /// with a memory file system, which CRIU packs by starting three programs while the sandbox is
@@ -88,8 +70,7 @@ fn build_mounts(
     user_namespace: UserNamespace,
     cgroups: &[CgroupMount],
 ) -> Vec<Value> {
-    let member = spec.member.as_deref();
-    let shm_size = match member.and_then(|own| own.shm_bytes) {
+    let shm_size = match spec.shm_bytes {
         Some(bytes) => format!("size={bytes}"),
         None => "size=524288k".into(),
     };
@@ -151,8 +132,8 @@ fn build_mounts(
         let access = if m.read_only { "ro" } else { "rw" };
         bind_with(&stage.host_mount(index), &m.target, &[access])
     }));
-    if let Some(member) = member {
-        mounts.extend(member.tmpfs.iter().map(build_tmpfs));
+    if spec.member.is_some() || !spec.tmpfs.is_empty() {
+        mounts.extend(spec.tmpfs.iter().map(build_tmpfs));
         // A mount would hide an earlier one below it.
         let read_target = |mount: &Value| mount["destination"].as_str().map(PathBuf::from);
         mounts[first_own..].sort_by_cached_key(read_target);
@@ -170,8 +151,9 @@ fn build_tmpfs(tmpfs: &TmpfsMount) -> Value {
 
 /// Lists the capabilities of init: those of its jobs, and the one that shields its memory from
 /// them.
-fn list_init_capabilities() -> Vec<&'static str> {
-    [CAPABILITIES, &[tidepool_init::SHIELD_CAPABILITY_NAME]].concat()
+fn list_init_capabilities() -> Vec<String> {
+    let of_jobs = CAPABILITIES.iter().map(|name| format!("CAP_{name}"));
+    (of_jobs.chain([tidepool_init::SHIELD_CAPABILITY_NAME.into()])).collect()
 }
 
 /// Builds the content of `config.json`.
@@ -190,7 +172,7 @@ pub(crate) fn build(
     let mut capabilities = list_init_capabilities();
     let mut arguments = vec![INIT_PATH];
     if let Some(filter) = filter {
-        capabilities.push("CAP_SYS_ADMIN");
+        capabilities.push("CAP_SYS_ADMIN".into());
         arguments.extend([tidepool_init::CONFINE_ARGUMENT, filter]);
     }
     let profile = (filter.is_none()).then(|| seccomp::build_profile(spec.nested_namespaces));

@@ -82,7 +82,7 @@ impl Containers {
             return Err(SandboxError::NotRunning(record.name.to_string()));
         }
         write_setup(setup, spec, key)?;
-        let files = FirstFiles::new(spec.hostname_or(&record.name), spec.network);
+        let files = FirstFiles::new(spec.hostname_or(&record.name), spec);
         blocking(move || {
             run_as_root_inside(record.ids, || {
                 files.write(&record.layers.merged, true)?;

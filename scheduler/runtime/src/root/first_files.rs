@@ -4,7 +4,7 @@
 use super::device_number::install_library;
 use super::new_files::append_inside;
 use super::overlay::{remove_from_etc, write_network_files};
-use crate::config::Network;
+use crate::config::{Network, SandboxSpec};
 use crate::error::{Context, Result};
 use crate::network::resolv_conf;
 use serde::{Deserialize, Serialize};
@@ -15,13 +15,18 @@ pub struct FirstFiles {
     pub hostname: String,
     /// Empty without a network.
     resolv_conf: String,
+    /// Further lines of `/etc/hosts`.
+    #[serde(default)]
+    extra_hosts: String,
 }
 
 impl FirstFiles {
-    pub fn new(hostname: &str, network: Network) -> Self {
+    pub fn new(hostname: &str, spec: &SandboxSpec) -> Self {
+        let describe = |(name, address)| format!("\n{address}\t{name}");
         Self {
             hostname: hostname.to_owned(),
-            resolv_conf: match network {
+            extra_hosts: spec.extra_hosts.iter().map(describe).collect(),
+            resolv_conf: match spec.network {
                 Network::None => String::new(),
                 Network::Nat | Network::PrivateNat => resolv_conf::build_for_sandbox(),
             },
@@ -31,6 +36,10 @@ impl FirstFiles {
     /// `is_new`: the sandbox has only the files of its image so far.
     pub fn write(&self, root: &Path, is_new: bool) -> Result<()> {
         self.write_network_files(root, is_new)?;
+        if is_new && !self.extra_hosts.is_empty() {
+            append_inside(root, "etc/hosts", &format!("{}\n", self.extra_hosts))
+                .context(|| "cannot write /etc/hosts in the sandbox".into())?;
+        }
         if is_new {
             install_library(root).context(|| "cannot write /etc/tidepool".into())?;
         }

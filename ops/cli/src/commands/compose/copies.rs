@@ -1,47 +1,74 @@
 //! Packs the files and directories that the services of a project bind.
 
-use std::fs::Metadata;
-use std::io;
+use std::fs::{File, Metadata};
+use std::io::{self, BufWriter, Read, Seek};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use tidepool_host_client::calls;
 use tidepool_proto::api::compose::{COPY_ENTRY, ComposeCopy};
 use tidepool_proto::api::groups::{Group, MAX_GROUP_ARCHIVE_BYTES};
+use tokio_util::io::ReaderStream;
 
+use crate::client::Client;
 use crate::failure::Failure;
 use crate::human;
 use crate::ui::Ui;
 
 /// The highest user or group id in a sandbox. Root gets the files of higher ids.
 const MAX_ID: u32 = 65_535;
+const BUFFER_BYTES: usize = 256 << 10;
 
 struct Packer {
-    archive: tar::Builder<Vec<u8>>,
-    /// The bytes that the earlier copies have left.
-    limit: usize,
+    archive: tar::Builder<BufWriter<File>>,
     ui: Ui,
 }
 
-pub(super) fn add_copies(group: &mut Group, copies: &[ComposeCopy], ui: Ui) -> Result<(), Failure> {
-    let mut limit = MAX_GROUP_ARCHIVE_BYTES;
+/// Puts small copies into the request, and uploads the others.
+pub(super) async fn add_copies(
+    group: &mut Group,
+    copies: &[ComposeCopy],
+    client: &Client,
+    ui: Ui,
+) -> Result<(), Failure> {
+    let mut room = MAX_GROUP_ARCHIVE_BYTES as u64;
     for copy in copies {
+        let Some(volume) = group.volumes.iter_mut().find(|v| v.name == copy.volume) else {
+            continue;
+        };
         ui.note(&format!("copying {}", human::escape(&copy.path)));
-        let archive = tar::Builder::new(Vec::new());
-        let packed = Packer { archive, limit, ui }.pack_copy(copy).map_err(|e| {
-            Failure::failed(human::escape(&format!("cannot copy {}: {e}", copy.path)))
-        })?;
-        limit = limit.saturating_sub(packed.len());
-        if let Some(volume) = group.volumes.iter_mut().find(|v| v.name == copy.volume) {
-            volume.archive = Some(STANDARD.encode(packed));
+        let fail = |e| Failure::failed(human::escape(&format!("cannot copy {}: {e}", copy.path)));
+        let archive = tar::Builder::new(BufWriter::new(tempfile::tempfile().map_err(fail)?));
+        let mut tar = Packer { archive, ui }.pack_copy(copy).map_err(fail)?;
+        if let Some(left) = room.checked_sub(tar.metadata().map_err(fail)?.len()) {
+            let mut bytes = Vec::new();
+            tar.read_to_end(&mut bytes).map_err(fail)?;
+            (volume.archive, room) = (Some(STANDARD.encode(bytes)), left);
+            continue;
         }
+        let key = name_content(&mut tar).map_err(fail)?;
+        let content = ReaderStream::with_capacity(tokio::fs::File::from(tar), BUFFER_BYTES);
+        if client.ask(&calls::show_context(&key)).await.is_err() {
+            client
+                .host
+                .upload(&calls::upload_context(&key), content)
+                .await?;
+        }
+        volume.context = Some(key);
     }
     Ok(())
 }
 
+/// The same files get the same key, so that a retry is the same request and uploads nothing.
+fn name_content(tar: &mut File) -> io::Result<String> {
+    let hash = blake3::Hasher::new().update_reader(&mut *tar)?.finalize();
+    tar.rewind().map(|()| format!("bind-{hash}"))
+}
+
 impl Packer {
-    fn pack_copy(mut self, copy: &ComposeCopy) -> io::Result<Vec<u8>> {
+    fn pack_copy(mut self, copy: &ComposeCopy) -> io::Result<File> {
         let top = Path::new(&copy.path);
         let resolved = top.canonicalize().unwrap_or(top.into());
         let mut missing = std::collections::BTreeSet::new();
@@ -82,7 +109,8 @@ impl Packer {
             let name = Path::new(COPY_ENTRY).join(below);
             self.archive.append_data(&mut header, name, io::empty())?;
         }
-        self.archive.into_inner()
+        let mut tar = self.archive.into_inner()?.into_inner()?;
+        tar.rewind().map(|()| tar)
     }
 
     fn pack_tree(&mut self, top: PathBuf) -> io::Result<()> {
@@ -90,12 +118,6 @@ impl Packer {
         while let Some((path, name)) = waiting.pop() {
             let name_path = |e: io::Error| io::Error::other(format!("{}: {e}", path.display()));
             let found = path.symlink_metadata().map_err(name_path)?;
-            if self.archive.get_ref().len() as u64 + found.len() > self.limit as u64 {
-                return Err(io::Error::other(format!(
-                    "the binds of a project have at most {} MiB; put large files into an image",
-                    MAX_GROUP_ARCHIVE_BYTES >> 20
-                )));
-            }
             self.pack_entry(&path, &name, &found).map_err(name_path)?;
             if found.is_dir() {
                 let entries = path.read_dir().map_err(name_path)?;
@@ -126,9 +148,9 @@ impl Packer {
             self.archive.append_data(&mut header, name, io::empty())
         } else if found.is_file() {
             // The file may have changed its size since the look at it.
-            let content = std::fs::read(path)?;
-            header.set_size(content.len() as u64);
-            self.archive.append_data(&mut header, name, &content[..])
+            let mut entry = self.archive.append_writer(&mut header, name)?;
+            io::copy(&mut File::open(path)?, &mut entry)?;
+            entry.finish()
         } else {
             (self.ui).warn(&format!(
                 "{path:?} is a socket, a pipe or a device, and is not copied"

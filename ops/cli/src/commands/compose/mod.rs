@@ -71,7 +71,7 @@ pub(super) async fn prepare_group(
         group.default_service = Some(name);
     }
     let joined = links::join_linked_copies(&mut group, &project.copies);
-    copies::add_copies(&mut group, &joined, ui)?;
+    copies::add_copies(&mut group, &joined, client, ui).await?;
     for image in project.images {
         let users = image.services.clone();
         let provided = provide_image(image, request, client, ui).await?;

@@ -22,7 +22,7 @@ use crate::state::state_dir::StagingDir;
 use crate::store::history::restore_error;
 use crate::store::transfer::{Upload, source_error};
 
-/// The directory with the connections, and with [`SIZES_FILE`]. No service can have its name.
+/// The directory with the connections, the volumes and [`SIZES_FILE`]. No service has its name.
 const SHARED_DIR: &str = ".group";
 const SIZES_FILE: &str = "members.json";
 

@@ -1,6 +1,6 @@
 //! Derives the container of each member from its sandbox, for `start.rs`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use tidepool_egress::name_placeholder;
 use tidepool_proto::TreeId;
@@ -21,6 +21,14 @@ pub(crate) struct PlannedMember {
     pub(crate) image: TreeId,
     pub(crate) spec: SandboxSpec,
     pub(crate) init_key: Key,
+    /// Tells of the mounts whose sources are missing.
+    pub(crate) lacking: Option<String>,
+}
+
+/// Returns the directory with the files of a group, without links: mounts refuse those.
+pub(crate) fn locate_files(launch: &Launch<'_>) -> Result<PathBuf> {
+    let files = launch.dir.upper().canonicalize();
+    files.context("finding the files of a group")
 }
 
 /// With `is_new`, a missing source of a mount is an error. Later, a service may have removed it.
@@ -32,23 +40,24 @@ pub(crate) fn plan_members(launch: &Launch<'_>, is_new: bool) -> Result<Vec<Plan
             image: launch.image,
             spec: launch.spec.clone(),
             init_key: launch.init_key,
+            lacking: None,
         }]);
     };
-    // The sources of mounts may have no link in their paths.
-    let files = launch.dir.upper().canonicalize();
-    let files = files.context("finding the files of a group")?;
+    let files = locate_files(launch)?;
     let layout = Layout::of(launch.spec);
-    let planner = ServicePlanner {
-        launch,
-        plan,
-        is_new,
-    };
+    let planner = ServicePlanner { launch, plan };
     let plan_service = |position: usize| {
+        let (mounts, missing) = planner.list_mounts(position, &files);
+        let lacking = (!missing.is_empty()).then(|| missing.join("; "));
+        if let Some(text) = lacking.as_ref().filter(|_| is_new) {
+            return Err(layout.label_error(position, HostError::invalid(text)));
+        }
         Ok(PlannedMember {
             name: layout.name_member(&launch.name, position)?,
             service: layout.name_service(position).map(String::from),
             image: plan.images[position],
-            spec: planner.build_spec(position, &files)?,
+            spec: planner.build_spec(position, mounts),
+            lacking,
             init_key: blake3::keyed_hash(&launch.init_key, &position.to_le_bytes()).into(),
         })
     };
@@ -74,11 +83,10 @@ fn is_placeholder(variable: &str) -> bool {
 struct ServicePlanner<'a> {
     launch: &'a Launch<'a>,
     plan: &'a GroupSpec,
-    is_new: bool,
 }
 
 impl ServicePlanner<'_> {
-    fn build_spec(&self, position: usize, files: &Path) -> Result<SandboxSpec> {
+    fn build_spec(&self, position: usize, volumes: Vec<HostMount>) -> SandboxSpec {
         let (whole, group) = (self.launch.spec, &self.plan.group);
         let service = &group.services[position];
         let mut spec = SandboxSpec {
@@ -88,9 +96,10 @@ impl ServicePlanner<'_> {
                 position,
                 network: find_owner(group, position),
                 hosts: build_hosts_file(group, position),
-                shm_bytes: service.shm_bytes,
-                tmpfs: service.tmpfs.clone(),
             })),
+            shm_bytes: service.shm_bytes,
+            tmpfs: service.tmpfs.clone(),
+            ulimits: service.ulimits.clone(),
             ..apply_own_limits(whole, position)
         };
         if !leads_outside(group, position) {
@@ -108,12 +117,15 @@ impl ServicePlanner<'_> {
             spec.mounts.clear();
             spec.bound_dirs.clear();
         }
-        spec.mounts.extend(self.list_mounts(position, files)?);
-        Ok(spec)
+        // A later variable of the same name wins.
+        spec.env.insert(0, format!("HOSTNAME={}", spec.hostname));
+        spec.mounts.extend(volumes);
+        spec
     }
 
-    fn list_mounts(&self, position: usize, files: &Path) -> Result<Vec<HostMount>> {
-        let (service, mut mounts) = (&self.plan.services()[position].name, Vec::new());
+    /// Also returns a sentence for each mount that has no source.
+    fn list_mounts(&self, position: usize, files: &Path) -> (Vec<HostMount>, Vec<String>) {
+        let (mut mounts, mut missing) = (Vec::new(), Vec::new());
         for mount in list_bound(&self.plan.group, position) {
             let source = files.join(locate_source(mount));
             if source.canonicalize().is_ok_and(|real| real == source) {
@@ -125,15 +137,12 @@ impl ServicePlanner<'_> {
                 continue;
             }
             let (volume, subpath) = (&mount.volume, mount.subpath.as_deref().unwrap_or("."));
-            let text = format!(
-                "service {service} cannot mount {subpath:?} of the volume {volume}: it is missing, \
-                 or lies behind a symbolic link"
-            );
-            if self.is_new {
-                return Err(HostError::invalid(text));
-            }
-            tracing::warn!(sandbox = %self.launch.sandbox, "{text}");
+            missing.push(format!(
+                "it cannot mount {subpath:?} of the volume {volume} at {}: that path is missing, or \
+                 lies behind a symbolic link",
+                mount.target
+            ));
         }
-        Ok(mounts)
+        (mounts, missing)
     }
 }

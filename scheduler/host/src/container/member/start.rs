@@ -131,7 +131,7 @@ impl MemberStarter<'_> {
         if spec.bound_dirs.is_empty() {
             return Ok(());
         }
-        let files = FirstFiles::new(&spec.hostname, spec.network);
+        let files = FirstFiles::new(&spec.hostname, spec);
         let hosts = spec.member.as_ref().map(|setup| setup.hosts.clone());
         let written = self
             .host

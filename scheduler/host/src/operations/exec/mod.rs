@@ -623,7 +623,10 @@ struct ShownCommand<'a>(&'a Exec);
 
 impl Drop for ShownCommand<'_> {
     fn drop(&mut self) {
-        let mut commands = self.0.sandbox.running_commands().lock();
-        commands.retain(|command| command.key != self.0.request.key);
+        let (sandbox, key) = (&self.0.sandbox, &self.0.request.key);
+        (sandbox.running_commands().lock()).retain(|command| command.key != *key);
+        if (sandbox.record.main_command.as_ref()).is_some_and(|main| main.key == *key) {
+            sandbox.main_ended.notify_one();
+        }
     }
 }

@@ -1,6 +1,8 @@
 //! Completes the request for a group with the settings of its images, and with limits.
 //! `create.rs` calls this.
 
+use std::collections::BTreeMap;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tidepool_compose::find_signal;
@@ -9,15 +11,18 @@ use tidepool_proto::api::groups::{Group, MAX_GROUP_ARCHIVE_BYTES, Service};
 use tidepool_proto::api::teams::TeamSettings;
 use tidepool_proto::api::{CreateSandbox, ImageInfo};
 use tidepool_proto::needs;
+use tidepool_proto::teams::find_team;
 use tidepool_runtime::SandboxSpec;
+use tidepool_scheduler_core::groups::image_volumes::share_image_volumes;
 use tidepool_scheduler_core::groups::limits::MIN_CPU_MILLIS;
-use tidepool_scheduler_core::groups::{GroupSpec, check_group, find_default};
+use tidepool_scheduler_core::groups::{GroupSpec, check_group, check_settings, find_default};
 
 use crate::backend::abilities::check_parts;
+use crate::builds::show_context;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::images::joined::join_images;
-use crate::operations::groups::volumes::{OwnVolumes, VolumeArchive};
+use crate::operations::groups::volumes::{FirstFiles, OwnVolumes};
 use crate::operations::image_settings::check_user;
 use crate::progress::Reporter;
 use crate::sandbox::record::SandboxRecord;
@@ -29,13 +34,23 @@ const MAX_PIDS: u32 = 1 << 22;
 
 pub(crate) struct PlannedGroup {
     plan: GroupSpec,
-    archives: Vec<VolumeArchive>,
+    archives: BTreeMap<String, FirstFiles>,
     /// The request has a limit of memory, and one of CPU time.
     has_limits: (bool, bool),
+    /// The `VOLUME`s of each service's image.
+    pub(crate) declared: Vec<Vec<String>>,
 }
 
 /// Checks what can be checked without any image.
 pub(crate) fn check_request(request: &CreateSandbox) -> Result<()> {
+    let settings = Service {
+        shm_bytes: request.shm_bytes,
+        tmpfs: request.tmpfs.clone(),
+        ulimits: request.ulimits.clone(),
+        extra_hosts: request.extra_hosts.clone(),
+        ..Service::default()
+    };
+    check_settings(&Group::default(), &settings).map_err(HostError::invalid)?;
     let Some(group) = &request.group else {
         return Ok(());
     };
@@ -58,7 +73,18 @@ pub(crate) async fn plan_group(
     let Some(mut group) = request.group.take() else {
         return Ok(None);
     };
-    let archives = take_archives(&mut group)?;
+    let mut archives = take_archives(&mut group)?;
+    for volume in &mut group.volumes {
+        if let Some(key) = volume.context.take() {
+            let found = show_context(host, find_team(&request.name), &key).await;
+            let found = found.context(format!("filling the volume {}", volume.name))?;
+            let files = FirstFiles::Context(Box::new(found));
+            archives.insert(volume.name.clone(), files);
+            volume.archive = Some(String::new());
+        }
+    }
+    let default = find_default(&group);
+    move_settings(request, &mut group.services[default]);
     let mut images = Vec::new();
     for service in &mut group.services {
         let doing = format!("service {}", service.name);
@@ -67,9 +93,10 @@ pub(crate) async fn plan_group(
         complete_service(service, &image).context(&doing)?;
         images.push(image);
     }
+    let declared = Vec::from_iter(images.iter().map(|image| image.volumes.clone()));
+    share_image_volumes(&mut group, &declared);
     // Only now is it known which services have a health check.
     check_group(&group).map_err(HostError::invalid)?;
-    let default = find_default(&group);
     let service = &mut group.services[default];
     let mut image = ImageInfo {
         env: std::mem::take(&mut service.env),
@@ -84,12 +111,21 @@ pub(crate) async fn plan_group(
         plan,
         archives,
         has_limits: (request.memory_bytes.is_some(), request.cpu_millis.is_some()),
+        declared,
     };
     Ok(Some((planned, image)))
 }
 
-fn take_archives(group: &mut Group) -> Result<Vec<VolumeArchive>> {
-    let (mut archives, mut bytes) = (Vec::new(), 0);
+/// Moves those settings of a creation into a service that only a single container can have.
+fn move_settings(request: &mut CreateSandbox, service: &mut Service) {
+    service.shm_bytes = request.shm_bytes.take().or(service.shm_bytes);
+    service.tmpfs.append(&mut request.tmpfs);
+    service.ulimits.append(&mut request.ulimits);
+    service.extra_hosts.append(&mut request.extra_hosts);
+}
+
+fn take_archives(group: &mut Group) -> Result<BTreeMap<String, FirstFiles>> {
+    let (mut archives, mut bytes) = (BTreeMap::new(), 0);
     for volume in &mut group.volumes {
         let Some(text) = volume.archive.as_mut().map(std::mem::take) else {
             continue;
@@ -101,12 +137,11 @@ fn take_archives(group: &mut Group) -> Result<Vec<VolumeArchive>> {
             ))
         })?;
         bytes += tar.len();
-        let tar = tar.into();
-        archives.push(VolumeArchive { volume, tar });
+        archives.insert(volume, FirstFiles::Archive(tar.into()));
     }
     if bytes > MAX_GROUP_ARCHIVE_BYTES {
         return Err(HostError::invalid(format!(
-            "the archives of a group may have {} MiB; copy more with `tidepool cp`",
+            "the archives of a group may have {} MiB; upload more as a context",
             MAX_GROUP_ARCHIVE_BYTES >> 20
         )));
     }
@@ -174,8 +209,19 @@ impl PlannedGroup {
             )));
         }
         record.add_need(needs::GROUPS);
+        if (self.plan.services().iter()).any(|service| !service.ulimits.is_empty()) {
+            record.add_need(needs::CONTAINER_SETTINGS);
+        }
         // The group's disk has to hold the files, and until then that of the host.
         let limit = record.spec.disk_bytes.unwrap_or(u64::MAX);
+        let bytes: u64 = self.archives.values().map(FirstFiles::count_bytes).sum();
+        if bytes > limit {
+            return Err(HostError::invalid(format!(
+                "the binds have {} MiB, and the disk has {} MiB; raise --disk",
+                bytes.div_ceil(1 << 20),
+                limit >> 20
+            )));
+        }
         Ok(OwnVolumes {
             plan: self.plan,
             archives: self.archives,

@@ -6,12 +6,13 @@ use std::time::Duration;
 use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_proto::api::groups::{HealthCheck, Restart, Service, ServiceStatus};
 use tidepool_runtime::{
-    ErrorKind as InitErrorKind, ExitStatus, Finished, InitClient, JobEvent, JobRequest,
-    SandboxError, SignalScope,
+    AS_SERVICE, ErrorKind as InitErrorKind, ExitStatus, InitClient, JobEvent, JobRequest,
+    SandboxError, SignalScope, TMPFS_PREFIX, WITHOUT_LOGIN,
 };
 use tidepool_scheduler_core::groups::health::choose_timeout;
 
-use crate::key::{FILE_JOB_PREFIX, SERVICE_JOB, generate_key};
+use crate::key::SERVICE_JOB;
+use crate::operations::image_settings::run_helper;
 use crate::turn::command::exit_status;
 
 /// The most bytes that are shown of each output stream.
@@ -52,14 +53,27 @@ impl Program<'_> {
             None => Vec::new(),
         };
         argv.extend(service.command.iter().flatten().cloned());
+        let tmpfs = service.tmpfs.iter().map(|tmpfs| tmpfs.target.as_str());
+        let tmpfs = (tmpfs.chain(["/dev/shm"])).map(|path| format!("{TMPFS_PREFIX}{path}"));
         let request = JobRequest {
             job: SERVICE_JOB.into(),
             argv: argv.into_iter().map(Vec::from).collect(),
+            env: tmpfs
+                .chain([AS_SERVICE.into(), WITHOUT_LOGIN.into()])
+                .map(Vec::from)
+                .collect(),
             tty: service.tty.then_some(TERMINAL_SIZE),
             stdin: service.stdin_open,
             ..JobRequest::default()
         };
-        self.init.spawn(request).await.map(drop)
+        match self.init.spawn(request).await {
+            // A host before 0.6 has started it, without those variables.
+            Err(SandboxError::Refused {
+                kind: InitErrorKind::Conflict,
+                ..
+            }) => Ok(()),
+            started => started.map(drop),
+        }
     }
 
     pub(super) async fn read_state(&self) -> InitResult<ProgramState> {
@@ -100,17 +114,18 @@ impl Program<'_> {
             user: Some("0".into()),
             ..JobRequest::default()
         };
-        self.run_helper(request).await.map(drop)
+        run_helper(self.init, request).await.map(drop)
     }
 
     /// Returns the reason of a failure.
     pub(super) async fn check_health(&self, check: &HealthCheck) -> InitResult<Option<String>> {
         let request = JobRequest {
             argv: check.argv.iter().cloned().map(Vec::from).collect(),
+            env: vec![WITHOUT_LOGIN.into()],
             timeout_ms: Some(choose_timeout(check).as_millis() as u64),
             ..JobRequest::default()
         };
-        let finished = match self.run_helper(request).await {
+        let finished = match run_helper(self.init, request).await {
             Err(SandboxError::Refused { text, .. }) => return Ok(Some(text)),
             finished => finished?,
         };
@@ -121,14 +136,6 @@ impl Program<'_> {
         let output = [finished.stdout, finished.stderr].concat();
         let output = String::from_utf8_lossy(&output);
         Ok((code != 0).then(|| format!("it ended with code {code}: {:.300}", output.trim())))
-    }
-
-    /// Like a file job, a helper has no turn, and the next daemon discards it.
-    async fn run_helper(&self, mut request: JobRequest) -> InitResult<Finished> {
-        let id = generate_key(FILE_JOB_PREFIX);
-        request.job.clone_from(&id);
-        let finished = self.init.spawn(request).await?.wait(MAX_OUTPUT).await?;
-        self.init.forget(&id).await.map(|()| finished)
     }
 
     pub(super) async fn describe(&self) -> InitResult<ServiceStatus> {

@@ -15,7 +15,7 @@ use super::program::{Program, ProgramState};
 use crate::backend::instance::Member;
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
-use crate::operations::image_settings::make_workdir;
+use crate::operations::image_settings::{list_differences, make_workdir};
 use crate::progress::Reporter;
 use crate::sandbox::hooks::{Hook, run_hook};
 use crate::sandbox::{RunningSandbox, Sandbox};
@@ -45,17 +45,17 @@ struct GroupStart<'a> {
     progress: watch::Sender<Vec<Progress>>,
 }
 
-/// Brings up the services of a new group. Does nothing for other sandboxes.
+/// Brings up the services of a new group, and returns warnings. Does nothing for other sandboxes.
 pub(crate) async fn start_new_group(
     host: &HostContext,
     running: &RunningSandbox,
     report: &Reporter,
-) -> Result<()> {
+) -> Result<Vec<String>> {
     let (spec, members) = (&running.local.spec, running.instance.list_members());
     let Some(plan) = &spec.group else {
-        return Ok(());
+        return Ok(Vec::new());
     };
-    let group = &plan.group;
+    let (group, mut warnings) = (&plan.group, Vec::new());
     for (position, (service, member)) in group.services.iter().zip(members).enumerate() {
         let is_default = position == find_default(group);
         let mut dirs = Vec::from_iter(is_default.then_some(&spec.cwd).or(service.cwd.as_ref()));
@@ -67,8 +67,17 @@ pub(crate) async fn start_new_group(
                 make_workdir(&member.init, dir).await?;
             }
         }
+        let command = service.command.as_deref().unwrap_or_default();
+        let differences = list_differences(&member.init, command).await?.into_iter();
+        warnings.extend(differences.map(|text| format!("service {}: {text}", service.name)));
     }
-    GroupStart::new(plan, members, report).run(host).await
+    match GroupStart::new(plan, members, report).run(host).await {
+        Ok(()) => Ok(warnings),
+        Err(mut e) => {
+            (e.message).extend(warnings.iter().map(|text| format!("; note that in {text}")));
+            Err(e)
+        }
+    }
 }
 
 /// Does what follows a restore, a move or a fork: starts the programs of a group that came back

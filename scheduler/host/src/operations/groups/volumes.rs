@@ -1,11 +1,12 @@
-//! Finds the first files of a new group's own volumes: an archive of the request, or a directory of
-//! an image. `attach.rs` puts them into the group's first upper.
+//! Finds the first files of a new group's own volumes: those of the request, or a directory of an
+//! image. `attach.rs` puts them into the group's first upper.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use tidepool_fs::images::{ImportLimits, import};
 use tidepool_fs::subtree::{MountPoint, Subtree, SubtreeError, TreeAccess};
-use tidepool_proto::api::ImageKind;
+use tidepool_proto::api::{ImageInfo, ImageKind};
 use tidepool_scheduler_core::groups::GroupSpec;
 use tidepool_scheduler_core::groups::volumes::{VOLUMES_DIR, lies_in_root, list_mounts};
 
@@ -18,16 +19,26 @@ const MAX_ENTRIES: u64 = 200_000;
 const EMPTY_MODE: u32 = 0o755;
 
 /// The first content of a volume, from the request.
-#[derive(Clone)]
-pub(crate) struct VolumeArchive {
-    pub(crate) volume: String,
-    pub(crate) tar: bytes::Bytes,
+pub(crate) enum FirstFiles {
+    Archive(bytes::Bytes),
+    /// The client has uploaded it before.
+    Context(Box<ImageInfo>),
+}
+
+impl FirstFiles {
+    pub(crate) fn count_bytes(&self) -> u64 {
+        match self {
+            Self::Archive(tar) => tar.len() as u64,
+            Self::Context(image) => image.bytes,
+        }
+    }
 }
 
 /// The volumes that the services of a group mount.
 pub(crate) struct OwnVolumes {
     pub(crate) plan: GroupSpec,
-    pub(crate) archives: Vec<VolumeArchive>,
+    /// By the names of their volumes.
+    pub(crate) archives: BTreeMap<String, FirstFiles>,
     /// Archives are unpacked here for a moment.
     pub(crate) staging_dir: PathBuf,
     /// The most bytes that one archive may unpack to.
@@ -42,12 +53,23 @@ impl OwnVolumes {
             .collect()
     }
 
+    /// Lists the hidden images that hold uploaded files.
+    pub(crate) fn list_contexts(&self) -> impl Iterator<Item = &ImageInfo> {
+        self.archives.values().filter_map(|files| match files {
+            FirstFiles::Context(image) => Some(&**image),
+            FirstFiles::Archive(_) => None,
+        })
+    }
+
     /// Returns the place and the files of each volume. Blocks.
     pub(crate) fn load(&self, access: &mut TreeAccess<'_>) -> Result<Vec<(MountPoint, Subtree)>> {
         let mut dirs = Vec::new();
         for name in self.list_names() {
-            let files = match self.archives.iter().find(|own| own.volume == name) {
-                Some(archive) => self.unpack_archive(&archive.tar, access),
+            let files = match self.archives.get(name) {
+                Some(FirstFiles::Archive(tar)) => self.unpack_archive(tar, access),
+                Some(FirstFiles::Context(image)) => {
+                    Subtree::load(access.source, image.tree).map_err(HostError::from)
+                }
                 None => self.find_in_images(name, access),
             };
             let files = files.context(format!("filling the volume {name}"))?;

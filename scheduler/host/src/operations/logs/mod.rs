@@ -21,6 +21,7 @@ use self::cursor::Cursor;
 use self::merge::{Journaled, Merge, keep_tail};
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::key::ENTRYPOINT_KEY;
 use crate::operations::turn_output::read_range;
 use crate::sandbox::Sandbox;
 use crate::sandbox::log_keeper::name_service_key;
@@ -72,17 +73,22 @@ pub(crate) async fn read_log(host: &Host, which: &str, query: &LogQuery) -> Resu
             return Err(HostError::invalid("give either a service or a key"));
         }
     }
+    if let Some(main) = &sandbox.record.main_command
+        && query.key.as_deref() == Some(ENTRYPOINT_KEY)
+    {
+        query.key = Some(main.key.clone());
+    }
     let mut reader = Reader {
         host,
         sandbox: &sandbox,
         query: &query,
         after: query.after.as_deref().map(str::parse).transpose()?,
     };
-    let until = Instant::now() + WAIT_TIME;
+    let (until, had_ended) = (Instant::now() + WAIT_TIME, reader.has_main_ended());
     loop {
         let (page, next) = reader.read_page().await?;
         let has_news = page.is_stopped || !page.entries.is_empty() || !page.notes.is_empty();
-        if has_news || !query.wait || Instant::now() > until {
+        if has_news || page.has_main_ended != had_ended || !query.wait || Instant::now() > until {
             return Ok(page);
         }
         if !next.was_live {
@@ -95,8 +101,15 @@ pub(crate) async fn read_log(host: &Host, which: &str, query: &LogQuery) -> Resu
 }
 
 impl Reader<'_> {
+    fn has_main_ended(&self) -> bool {
+        let main = self.sandbox.settings.main_command();
+        let main = main.filter(|main| self.query.key.as_ref().is_none_or(|key| *key == main.key));
+        main.is_some_and(|main| main.exit_code.is_some())
+    }
+
     async fn read_page(&self) -> Result<(LogPage, Cursor)> {
         let (query, before) = (self.query, self.after.clone().unwrap_or_default());
+        let has_main_ended = self.has_main_ended();
         let mut now = match self.look_at_instance(&before).await {
             Some(sighting) => sighting,
             None => self.look_at_store().await?,
@@ -127,6 +140,7 @@ impl Reader<'_> {
             entries: pieces.into_iter().map(describe_piece).collect(),
             next: next.to_string(),
             is_stopped: now.is_stopped,
+            has_main_ended,
             notes: now.notes,
         };
         Ok((page, next))

@@ -52,7 +52,7 @@ pub(crate) async fn make_patch(
     let exclude = exclude.map_err(HostError::invalid)?;
     let sandbox = host.sandboxes.look_up(which).await?;
     let dir = query.dir.unwrap_or_else(|| "/".into());
-    check_dir(&sandbox, &dir)?;
+    let dir = locate_dir(&sandbox, dir)?;
     sandbox.wait_for_deferred_checkpoint().await;
     let store = &host.store;
     let (from, before) = store.resolve_checkpoint(sandbox.id, &query.from).await?;
@@ -110,30 +110,31 @@ async fn wait_for_newest_checkpoint(
     }
 }
 
-/// Refuses a directory whose patch would be empty although its files may have changed.
-fn check_dir(sandbox: &Sandbox, dir: &str) -> Result<()> {
+/// Returns the place of a directory in the checkpoints. Refuses a directory whose patch would be
+/// empty although its files may have changed.
+fn locate_dir(sandbox: &Sandbox, dir: String) -> Result<String> {
     if !dir.starts_with('/') {
         let text = format!("the directory {dir:?} is not an absolute path, such as /code");
         return Err(HostError::invalid(text));
     }
     if let Some(plan) = &sandbox.record.spec.group {
-        return check_dir_of_group(plan, dir);
+        return locate_dir_of_group(plan, dir);
     }
     let mut mounts = sandbox.record.spec.mounts.iter();
-    match mounts.find(|mount| Path::new(dir).starts_with(&mount.target)) {
+    match mounts.find(|mount| Path::new(&dir).starts_with(&mount.target)) {
         Some(_) => Err(HostError::invalid(format!(
             "{dir} is mounted from the host, so no checkpoint has its files"
         ))),
-        None => Ok(()),
+        None => Ok(dir),
     }
 }
 
 /// The checkpoint of a group has a directory for each service, and one for the mounted volumes.
-fn check_dir_of_group(plan: &GroupSpec, dir: &str) -> Result<()> {
+fn locate_dir_of_group(plan: &GroupSpec, dir: String) -> Result<String> {
     let path = dir.trim_start_matches('/');
     let (first, rest) = path.split_once('/').unwrap_or((path, ""));
     if first.is_empty() || first == VOLUMES_DIR {
-        return Ok(());
+        return Ok(dir);
     }
     let Some(service) = plan.services().iter().position(|s| s.name == first) else {
         let text = format!("in a group, a path begins with its service: /SERVICE{dir}");
@@ -141,15 +142,13 @@ fn check_dir_of_group(plan: &GroupSpec, dir: &str) -> Result<()> {
     };
     let inside = Path::new("/").join(rest);
     let mounts = list_bound(&plan.group, service).into_iter();
-    let above = mounts.filter(|mount| inside.starts_with(&mount.target));
-    match above.max_by_key(|mount| mount.target.len()) {
-        Some(mount) => Err(HostError::invalid(format!(
-            "{first} has a volume at {}; its files are below /{}",
-            mount.target,
-            locate_source(mount).display()
-        ))),
-        None => Ok(()),
-    }
+    let above = mounts.filter_map(|mount| Some((mount, inside.strip_prefix(&mount.target).ok()?)));
+    let Some((mount, below)) = above.max_by_key(|(mount, _)| mount.target.len()) else {
+        return Ok(dir);
+    };
+    let mut place = Path::new("/").join(locate_source(mount));
+    place.extend(below);
+    Ok(place.display().to_string())
 }
 
 /// Finds a directory in both checkpoints. It counts as empty in a checkpoint that lacks it.

@@ -76,13 +76,18 @@ impl ContainerMounts {
         below.map(describe).collect()
     }
 
-    /// Lists the external mounts for a dump. `root` is the root directory of init.
-    pub(crate) fn list_external(&self, root: &OwnedFd) -> Vec<ExternalMount> {
+    /// Lists the external mounts for a dump, with the `further` mount points. `root` is the root
+    /// directory of init.
+    pub(crate) fn list_external<'a>(
+        &self,
+        root: &OwnedFd,
+        further: impl Iterator<Item = &'a Path>,
+    ) -> Vec<ExternalMount> {
         let name = |point: &Path, name: &Path| ExternalMount {
             key: encode_path(point),
             value: encode_path(name),
         };
-        let mut external = Vec::new();
+        let mut external = Vec::from_iter(further.map(|point| name(point, point)));
         for path in self.list("bind").chain(DEVICES.map(Path::new)) {
             let point = find_real_path(root, path);
             let point = point.as_deref().unwrap_or(path);

@@ -65,6 +65,10 @@ const EXPLANATIONS: &[(&[&str], &str)] = &[
         "a process holds a unix socket whose other end is outside the sandbox",
     ),
     (
+        &["Unix socket", "not found"],
+        "a process holds a unix socket whose other end is outside its container; use TCP there",
+    ),
+    (
         &["unix: Unable too cut"],
         "the relative address of a unix socket is not the end of its path; bind an absolute one",
     ),
@@ -130,7 +134,7 @@ const EXPLANATIONS: &[(&[&str], &str)] = &[
         "a file named link_remap.N is in the way of CRIU's link to a deleted file; rename it",
     ),
     (
-        &["ghost"],
+        &["ghost", "increase limit"],
         "a process holds a deleted file that is too large",
     ),
     (

@@ -49,6 +49,8 @@ pub(crate) struct FrozenSandbox {
     watches: OnceLock<Watches>,
     /// Descriptors whose path is marked as deleted.
     pub(crate) deleted: Vec<Descriptor>,
+    /// Descriptors with the path `/`. A file that has moved out of its mount has that path too.
+    pub(crate) at_root: Vec<Descriptor>,
     /// Descriptors with any other path outside `/dev`.
     pub(crate) named_files: Vec<Descriptor>,
     highest: Descriptor,
@@ -85,6 +87,7 @@ impl FrozenSandbox {
             epolls: Vec::new(),
             watches: OnceLock::new(),
             deleted: Vec::new(),
+            at_root: Vec::new(),
             named_files: Vec::new(),
             highest: Descriptor {
                 pid: INIT_PID,
@@ -112,6 +115,7 @@ impl FrozenSandbox {
     fn add_descriptor(&mut self, descriptor: Descriptor, target: &Path) {
         self.highest = std::cmp::max_by_key(self.highest, descriptor, |open| open.fd);
         let text = target.to_str().unwrap_or_default();
+        self.at_root.extend((text == "/").then_some(descriptor));
         let socket = text.strip_prefix("socket:[");
         if let Some(inode) = socket.and_then(|rest| rest.strip_suffix(']')?.parse().ok()) {
             self.sockets.entry(inode).or_default().push(descriptor);

@@ -68,6 +68,14 @@ impl Images {
         Image::decode(&bytes, usize::MAX)
     }
 
+    /// Returns the name of the image with the mounts.
+    pub(crate) fn name_mounts(&self) -> io::Result<String> {
+        let entries = fs::read_dir(&self.dir)?;
+        let mut names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+        let name = names.find(|name| name.starts_with("mountpoints-"));
+        name.ok_or_else(|| io::Error::other("the process images have no mounts"))
+    }
+
     /// Reads the only message of an image; an empty one if it has none.
     pub(crate) fn read_entry(&self, name: &str) -> io::Result<Message> {
         Ok(self.read(name)?.entries.pop().unwrap_or_default())

@@ -4,7 +4,8 @@
 use super::files::cgroup_mounts;
 use super::files::removed_dirs::FoundDirs;
 use super::files::terminals::TerminalQueues;
-use super::files::{inotify_paths, listings, proc_files, removed_files, volume_files};
+use super::files::volume_files::MountedVolumes;
+use super::files::{inotify_paths, listings, proc_files, removed_files};
 use super::list::Repairs;
 use super::processes::main_threads;
 use super::processes::main_threads::FoundProcesses;
@@ -31,6 +32,7 @@ pub(crate) struct Survey {
     pub(crate) config: String,
     processes: FoundProcesses,
     dirs: FoundDirs,
+    volumes: MountedVolumes,
     socket_files: FoundFiles,
     tcp_connections: Vec<tcp::Connection>,
     clients: DetachedState,
@@ -78,8 +80,9 @@ impl Survey {
         let socket_files = FoundFiles::find(&sandbox, record)?;
         let queues = unix_clients::find_queues(&sandbox, &socket_files.list_listeners())?;
         let queued = QueuedBytes::new(&target.images);
+        let mut volumes = MountedVolumes::default();
         let tcp_connections = if record.member.is_some() {
-            volume_files::refuse_lost_names(&sandbox)?;
+            volumes = MountedVolumes::find(&sandbox, &record.layers.upper)?;
             // Its group saves them, after the dumps of all members.
             Vec::new()
         } else {
@@ -95,9 +98,10 @@ impl Survey {
         clients.empty_terminals()?;
         unix_sockets::clear_resets(&clients.sandbox)?;
         Ok(Self {
-            config: dirs.build_config() + scan,
+            config: dirs.build_config() + &volumes.build_config() + scan,
             processes,
             dirs,
+            volumes,
             socket_files,
             tcp_connections,
             clients,
@@ -111,6 +115,11 @@ impl Survey {
     /// Lists files of sockets, with the paths that they need while CRIU runs.
     pub(crate) fn renames(&self) -> &[(PathBuf, PathBuf)] {
         &self.socket_files.renames
+    }
+
+    /// Lists the present mount points of a group's volumes. Another member may have moved them.
+    pub(crate) fn list_volume_points(&self) -> impl Iterator<Item = &Path> {
+        self.volumes.mounts.iter().map(|mount| &*mount.point)
     }
 
     /// Lists the mounts that make CRIU's view of `/proc`.
@@ -137,6 +146,7 @@ impl Survey {
         );
         let main_threads = self.processes.rename_images(&target.images)?;
         cgroup_mounts::remove_from_dump(sandbox, &target.images)?;
+        self.volumes.redirect_files(&target.images)?;
         programs_at_risk::save_cpu_users(sandbox, &target.images)?;
         for process in &main_threads {
             process.edit_images(&mut images)?;

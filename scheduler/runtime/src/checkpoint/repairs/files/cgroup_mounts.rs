@@ -190,10 +190,9 @@ fn add_substitute(file: &CgroupFile, images: &mut Images) -> io::Result<PathBuf>
 
 impl MountImage {
     fn read(dir: &Path) -> io::Result<Self> {
-        let mut names = fs::read_dir(dir)?.filter_map(|e| e.ok()?.file_name().into_string().ok());
-        let name = names.find(|name| name.starts_with("mountpoints-"));
-        let name = name.ok_or_else(|| io::Error::other("the process images have no mounts"))?;
-        let image = Images::new(dir).read(&name)?;
+        let images = Images::new(dir);
+        let name = images.name_mounts()?;
+        let image = images.read(&name)?;
         Ok(Self { name, image })
     }
 

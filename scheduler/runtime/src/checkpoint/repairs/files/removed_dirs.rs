@@ -298,18 +298,28 @@ pub(crate) fn remove(dirs: &[RemovedDir], paths: &[PathBuf], root: &OwnedFd) -> 
             return Err(io::ErrorKind::InvalidData.into());
         }
         edit_dir(root, parent, |parent| {
-            Ok(remove_as(parent, temporary, &dir.name)?)
+            Ok(remove_as(parent, temporary, &dir.name, AtFlags::REMOVEDIR)?)
         })?;
     }
     Ok(())
 }
 
-/// Removes the directory `temporary` while it is called `name`. Another file keeps that name.
-fn remove_as(parent: &OwnedFd, temporary: &OsStr, name: &OsStr) -> Result<(), Errno> {
+/// Removes `temporary` while it is called `name`. Another file keeps that name.
+pub(super) fn remove_as(
+    parent: &OwnedFd,
+    temporary: &OsStr,
+    name: &OsStr,
+    kind: AtFlags,
+) -> Result<(), Errno> {
     let rename = |flags| rustix::fs::renameat_with(parent, temporary, parent, name, flags);
-    let remove = |name| rustix::fs::unlinkat(parent, name, AtFlags::REMOVEDIR);
+    let remove = |name| rustix::fs::unlinkat(parent, name, kind);
+    let read_inode =
+        |name| rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).map(|s| s.st_ino);
+    let are_one_file = || read_inode(temporary) == read_inode(name);
     match rename(RenameFlags::NOREPLACE) {
         Ok(()) => remove(name),
+        // An exchange of two names of one file does nothing.
+        Err(Errno::EXIST) if are_one_file() => remove(temporary),
         Err(Errno::EXIST) if rename(RenameFlags::EXCHANGE).is_ok() => {
             remove(name)?;
             rename(RenameFlags::NOREPLACE)

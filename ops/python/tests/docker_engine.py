@@ -1,4 +1,4 @@
-"""Debian's Docker as a reference for builds. It has its own namespaces and directories."""
+"""Debian's Docker as a reference. It has its own namespaces and directories."""
 
 import json
 import os
@@ -12,13 +12,13 @@ from typing import Any
 
 import httpx
 
-PROGRAMS = Path(os.environ["TIDEPOOL_TEST_BUILDKIT"])
+PROGRAMS = Path(os.environ["TIDEPOOL_TEST_DOCKER"])
 BASE = "tiny"
 TOOLS = "cat chmod chown env find grep id ln ls md5sum mkdir mv readlink rm sh sort stat touch"
 # Docker writes to fixed paths there. Without securityfs, it loads no profile into AppArmor.
 START = """mount -t tmpfs none /run; mount -t tmpfs none /opt; mount -t tmpfs none "$0/data"
 [ ! -d /sys/kernel/security ] || mount -t tmpfs none /sys/kernel/security
-dockerd --config-file "$0/daemon.json" & read -r _"""
+ip link set lo up; dockerd --config-file "$0/daemon.json" & read -r _"""
 
 
 def pack_base(directory: Path) -> Path:
@@ -37,7 +37,7 @@ def pack_base(directory: Path) -> Path:
     return directory / "base.tar"
 
 
-class BuildKit:
+class Docker:
     def __init__(self, directory: Path) -> None:
         self.env = {
             "PATH": f"{PROGRAMS}:/usr/sbin:/usr/bin:/sbin:/bin",
@@ -62,19 +62,27 @@ class BuildKit:
             return done.stderr
         return self.api.get("/images/built/json").json()["Config"]
 
+    def run(self, program: str, *arguments: str | Path) -> str:
+        """Runs the plugin `buildx` or `compose`, and returns its output."""
+        command = [f"docker-{program}", *arguments]
+        done = subprocess.run(command, env=self.env, capture_output=True, text=True, timeout=240)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
 
 @contextmanager
-def run_buildkit(directory: Path) -> Iterator[BuildKit]:
-    buildkit, cgroup = BuildKit(directory), f"tidepool-buildkit-{os.getpid()}"
+def run_docker(directory: Path) -> Iterator[Docker]:
+    docker, cgroup = Docker(directory), f"tidepool-docker-{os.getpid()}"
     config = {
-        "hosts": [buildkit.env["DOCKER_HOST"]],
+        "hosts": [docker.env["DOCKER_HOST"]],
         "data-root": f"{directory}/data",
         "storage-driver": "overlay2",
         "features": {"containerd-snapshotter": False},
         "exec-opts": ["native.cgroupdriver=cgroupfs"],
         "cgroup-parent": f"/{cgroup}",
+        # Each project gets its own bridges. Nothing is routed, so no firewall is needed.
         "bridge": "none",
-        **dict.fromkeys(["iptables", "ip6tables", "ip-forward", "userland-proxy"], False),
+        **dict.fromkeys(["iptables", "ip6tables", "ip-forward"], False),
     }
     (directory / "data").mkdir()
     (directory / "daemon.json").write_text(json.dumps(config))
@@ -85,14 +93,14 @@ def run_buildkit(directory: Path) -> Iterator[BuildKit]:
         with (
             log.open("w") as out,
             subprocess.Popen(
-                command, env=buildkit.env, stdin=subprocess.PIPE, stdout=out, stderr=out
+                command, env=docker.env, stdin=subprocess.PIPE, stdout=out, stderr=out
             ),
         ):
             deadline = time.monotonic() + 120
             while "API listen on" not in log.read_text():
                 assert time.monotonic() < deadline, log.read_text()
                 time.sleep(0.1)
-            yield buildkit
+            yield docker
     finally:
         for pattern in [f"{cgroup}/**", f"*/{cgroup}/**"]:
             for path in sorted(Path("/sys/fs/cgroup").glob(pattern), reverse=True):

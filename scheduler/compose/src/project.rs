@@ -33,6 +33,8 @@ pub struct Service {
     pub entrypoint: Option<Vec<String>>,
     pub command: Option<Vec<String>>,
     pub env: BTreeMap<String, String>,
+    /// The names without a value in `environment`. They hide the variables of the image.
+    pub unset_env: Vec<String>,
     pub cwd: Option<String>,
     pub user: Option<String>,
     pub hostname: Option<String>,

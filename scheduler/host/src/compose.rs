@@ -11,6 +11,7 @@ use tidepool_proto::api::groups::*;
 use tidepool_proto::api::{BuildImage, BuildSecret};
 
 use crate::error::{Context, HostError, Result};
+use crate::operations::groups::plan::UNSET_PREFIX;
 
 pub(crate) fn read_project(request: ReadCompose, query: ComposeQuery) -> Result<ComposeReading> {
     let input = Input {
@@ -42,6 +43,7 @@ fn drop_newer_fields(project: &mut ComposeProject) {
     let mut keys =
         Vec::from_iter(take(&mut project.group.quick_checks).then(|| "x-quick-checks".into()));
     for service in &mut project.group.services {
+        service.env.retain(|own| !own.starts_with(UNSET_PREFIX));
         let check = service.health_check.as_mut();
         let interval = check.and_then(|check| check.start_interval_ms.take());
         for (key, is_set) in [
@@ -205,7 +207,14 @@ fn convert_service(service: read::Service) -> Service {
         image: service.image.unwrap_or_default(),
         entrypoint: convert_entrypoint(service.entrypoint, service.command.is_some()),
         command: service.command,
-        env: Vec::from_iter(service.env.iter().map(|(k, v)| format!("{k}={v}"))),
+        env: Vec::from_iter(
+            (service.env.iter().map(|(k, v)| format!("{k}={v}"))).chain(
+                service
+                    .unset_env
+                    .iter()
+                    .map(|name| format!("{UNSET_PREFIX}{name}")),
+            ),
+        ),
         cwd: service.cwd,
         user: service.user,
         hostname: service.hostname,

@@ -73,6 +73,9 @@ def convert_project(project: Project) -> Service:
     prefix = f"services.{service['name']}."
     ignored = [key.removeprefix(prefix) for key in project.ignored]
     ulimits = {name: (own["soft"], own["hard"]) for name, own in service.get("ulimits", {}).items()}
+    env = dict(pair.split("=", 1) for pair in service.get("env", []))
+    # Only the creation of a group reads this instruction.
+    env.pop("TIDEPOOL_UNSET", None)
     return Service(
         name=service["name"],
         image=image["name"] or None,
@@ -81,7 +84,7 @@ def convert_project(project: Project) -> Service:
         create={
             "cwd": service.get("cwd"),
             "user": service.get("user"),
-            "env": dict(pair.split("=", 1) for pair in service.get("env", [])),
+            "env": env,
             "network": project.wants_network,
             "memory_bytes": service.get("memory_bytes"),
             "cpus": service.get("cpu_millis", 0) / 1000 or None,

@@ -31,6 +31,7 @@ pub(super) fn read_service<'a>(
     mut keys: Section<'a>,
     around: &mut Surroundings<'a>,
 ) -> Result<(Service, Relations)> {
+    let (env, unset_env) = read_environment(&mut keys, around)?;
     let mut service = Service {
         name,
         image: keys.take_text("image")?,
@@ -39,7 +40,8 @@ pub(super) fn read_service<'a>(
         platform: keys.take_text("platform")?,
         entrypoint: read_argv(&mut keys, "entrypoint")?,
         command: read_argv(&mut keys, "command")?,
-        env: read_environment(&mut keys, around)?,
+        env,
+        unset_env,
         cwd: keys.take_text("working_dir")?,
         user: keys.take_text("user")?,
         hostname: keys.take_text("hostname")?,
@@ -132,7 +134,11 @@ fn read_argv(keys: &mut Section<'_>, key: &str) -> Result<Option<Vec<String>>> {
     Ok(argv)
 }
 
-fn read_environment(keys: &mut Section<'_>, around: &Surroundings<'_>) -> Result<Variables> {
+/// Also returns the names that have no value.
+fn read_environment(
+    keys: &mut Section<'_>,
+    around: &Surroundings<'_>,
+) -> Result<(Variables, Vec<String>)> {
     let given = keys.take("environment", |value| {
         let pairs = value
             .into_map()?
@@ -172,7 +178,8 @@ fn read_environment(keys: &mut Section<'_>, around: &Surroundings<'_>) -> Result
     env.retain(|name, _| !given.contains_key(name));
     env.extend(set);
     env.remove("");
-    Ok(env)
+    let unset = Vec::from_iter(given.into_keys().filter(|name| !env.contains_key(name)));
+    Ok((env, unset))
 }
 
 fn read_health_check(mut keys: Section<'_>) -> Result<Option<HealthCheck>> {

@@ -41,6 +41,10 @@ pub(crate) struct PlannedGroup {
     pub(crate) declared: Vec<Vec<String>>,
 }
 
+/// Among the variables of a service, this prefix and a name hide that variable of the image. It is
+/// no field, because a host of 0.5 would refuse the many projects that have such a name.
+pub(crate) const UNSET_PREFIX: &str = "TIDEPOOL_UNSET=";
+
 /// Checks what can be checked without any image.
 pub(crate) fn check_request(request: &CreateSandbox) -> Result<()> {
     let settings = Service {
@@ -164,7 +168,18 @@ fn complete_service(service: &mut Service, image: &ImageInfo) -> Result<()> {
     service.health_check = check.and_then(|check| check.inherit(of_image.as_ref()));
     service.stop_signal = service.stop_signal.or(find_signal(&image.stop_signal));
     service.image.clone_from(&image.name);
-    service.env = [&image.env[..], &service.env[..]].concat();
+    let unset = Vec::from_iter(
+        service
+            .env
+            .extract_if(.., |own| own.starts_with(UNSET_PREFIX)),
+    );
+    let is_kept = |variable: &&String| {
+        let name = variable.split('=').next();
+        (unset.iter()).all(|own| own.strip_prefix(UNSET_PREFIX) != name)
+    };
+    service
+        .env
+        .splice(..0, image.env.iter().filter(is_kept).cloned());
     service.cwd.get_or_insert_with(|| image.cwd.clone());
     if service.user.is_none() {
         check_user(image)?;

@@ -9,20 +9,34 @@ use tidepool_cluster_tests::{SharedHost, wait_until};
 use crate::logs::read_log;
 
 #[test]
-fn exit_code_is_told_after_a_restore_and_after_a_stop() {
+fn exit_code_follows_restores_stops_rollbacks_and_forks() {
     let host = SharedHost::borrow();
-    let script = "until [ -e /go ]; do sleep .05; done; echo last; exit 77";
+    let script = "until [ -s /go ]; do sleep .05; done; echo last; exit $(cat /go)";
     host.cli(["run", "-d", "--name=job", "small", "sh", "-c", script])
         .json();
     host.exec("job", "true");
     host.kill_and_restore("job");
-    host.exec("job", "touch /go");
+    host.exec("job", "echo 77 >/go");
     assert_eq!(read_log(&host, "-f job"), "last\n");
     assert_eq!(host.cli(["wait", "job"]).code, 77);
     host.cli(["stop", "job"]).json();
     assert_eq!(host.cli(["wait", "job"]).code, 77);
     let shown = host.cli(["inspect", "job"]).json();
     assert_eq!(shown[0]["main_command"]["exit_code"], 77, "{shown}");
+
+    host.cli(["start", "job"]).json();
+    host.cli(["fork", "job", "ended"]).json();
+    assert_eq!(host.cli(["wait", "ended"]).code, 77);
+    let back = host.cli(["rollback", "job", "--to", "@2"]).json();
+    assert!(
+        back["sandbox"]["main_command"]["exit_code"].is_null(),
+        "{back}"
+    );
+    host.cli(["fork", "job", "other"]).json();
+    for (name, code) in [("job", 9), ("other", 0)] {
+        host.exec(name, &format!("echo {code} >/go"));
+        assert_eq!(host.cli(["wait", name]).code, code);
+    }
 }
 
 #[test]

@@ -60,3 +60,40 @@ fn watcher_of_a_replaced_bind_keeps_the_old_file_over_a_restore() {
     let check = "until grep -q late /seen; do sleep .05; done; ! grep new /conf";
     run_in(&host, "g/reader", check);
 }
+
+#[test]
+fn service_that_has_ended_is_not_healthy() {
+    let host = SharedHost::borrow();
+    let group = json!({"services": [
+        {"name": "a", "image": "small", "command": ["true"], "health_check": {"argv": ["true"]}},
+        {"name": "b", "image": "small", "depends_on": [{"service": "a", "condition": "healthy"}]},
+    ]});
+    let created = host
+        .api()
+        .ask(calls::create_sandbox(&build_request("g", group)));
+    let refusal = format!("{:?}", created.unwrap_err());
+    assert!(refusal.contains("service a ended with code 0"), "{refusal}");
+}
+
+#[test]
+fn group_comes_back_after_files_have_replaced_the_directories_of_its_mounts() {
+    let host = SharedHost::borrow();
+    let whole = json!({"volume": "v", "target": "/usr/local"});
+    let part = json!({"volume": "v", "target": "/part", "subpath": "games"});
+    let group = json!({"volumes": [{"name": "v"}], "services": [
+        {"name": "editor", "image": "small", "mounts": [whole]},
+        {"name": "user", "image": "small", "mounts": [whole, part],
+         "tmpfs": [{"target": "/usr/local/src/tmp"}]},
+    ]});
+    create_group(&host, "g", group);
+    run_in(&host, "g/user", "sleep 999 >/dev/null 2>&1 &");
+    run_in(
+        &host,
+        "g/editor",
+        "cd /usr/local; rm -r src games; echo file | tee src games",
+    );
+    assert_eq!(run(&host, "restore --force g")["processes_restored"], 1);
+    let anew = run(&host, "restore --force --files-only g").to_string();
+    assert_eq!(anew.matches("it cannot mount").count(), 2, "{anew}");
+    assert_eq!(run_in(&host, "g/user", "cat /usr/local/src"), "file");
+}

@@ -35,9 +35,12 @@ pub(super) fn draw_group(random: &mut Random) -> Value {
                "mounts": Vec::from_iter(mounts.iter().map(describe_mount))})
     };
     let mut one = describe("one", &[("a", "/m"), ("f", "/f"), ("c", "/m/b")]);
-    let two = describe("two", &[("", "/v"), ("a/b", "/m"), ("a/f", "/f")]);
+    let mut two = describe("two", &[("", "/v"), ("a/b", "/m"), ("a/f", "/f")]);
     if random.one_in(2) {
         one["mounts"].as_array_mut().and_then(Vec::pop);
+    }
+    if random.one_in(2) {
+        two["tmpfs"] = json!([{"target": "/v/c"}]);
     }
     let top = json!({"name": "top", "image": "small", "mounts": [{"volume": "v", "target": "/v"}]});
     let archive = run_command("bash", &["-ec", PACK, &rootfs().to_string_lossy()]);

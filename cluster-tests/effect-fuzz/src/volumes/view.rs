@@ -40,7 +40,7 @@ pub(super) fn read_view(id: &str) -> Result<View> {
 fn list_processes(id: &str) -> Result<BTreeMap<(String, u32), PathBuf>> {
     let describe = |dir: PathBuf| {
         let read = |name| fs::read_to_string(dir.join(name)).ok();
-        read("cgroup").filter(|cgroups| cgroups.contains(&format!("/{id}.")))?;
+        read("cgroup").filter(|cgroups| cgroups.contains(&format!("/{id}")))?;
         let status = read("status")?;
         let ids = status.lines().find(|line| line.starts_with("NSpid"))?;
         let pid = ids.split_whitespace().skip(2).last()?.parse().ok()?;

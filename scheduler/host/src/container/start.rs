@@ -223,7 +223,7 @@ impl<'a> Starter<'a> {
         }
         if let Some(volumes) = &volumes {
             for (position, starter) in starters.iter_mut().enumerate() {
-                volumes.replace_mounts(position, &mut starter.member.spec.mounts);
+                volumes.replace_mounts(position, &mut starter.member.spec);
             }
         }
         let mut restores = Vec::new();

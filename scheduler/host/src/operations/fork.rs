@@ -39,6 +39,7 @@ use crate::operations::restore::incidents::describe_lost_processes;
 use crate::operations::verification::verify_checkpoint;
 use crate::progress::Reporter;
 use crate::sandbox::limits::{check_cpu_shares, read_limits};
+use crate::sandbox::main_command::follow_restore;
 use crate::sandbox::origin::Origin;
 use crate::sandbox::record::SandboxRecord;
 use crate::sandbox::restore_plan::RestorePlan;
@@ -366,7 +367,10 @@ fn build_record(
         sleep_after_s: parent.record.sleep_after_s,
         lifetime: None,
         has_expired: false,
-        main_command: None,
+        main_command: (parent.settings.main_command()).map(|main| MainCommand {
+            removes_sandbox: false,
+            ..main
+        }),
         labels: parent.record.labels.clone(),
         needs: parent.present_record().needs,
         volumes: parent.record.list_volumes_of_fork(),
@@ -455,6 +459,7 @@ async fn start_fork(
     finish_restore(host, fork, &running).await;
     state.running = Some(running);
     state.previous = Some((Manifest::id_of(&manifest.encode()), manifest));
+    follow_restore(host, fork, state, true).await;
     host.publish_running(fork, state).await;
     Ok(())
 }

@@ -140,10 +140,10 @@ impl Cgroups {
     /// In version 1 only a completed freeze counts.
     pub(crate) fn is_frozen(&self, cgroup: &str) -> Result<bool> {
         let freezer = self.freezer(cgroup)?;
-        if !freezer.dir().is_dir() {
-            return Ok(false);
+        match freezer.is_requested() {
+            Err(_) if !freezer.dir().is_dir() => Ok(false),
+            requested => requested,
         }
-        freezer.is_requested()
     }
 
     /// Asks a cgroup to freeze or thaw, without waiting for its processes.

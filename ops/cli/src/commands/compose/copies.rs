@@ -1,5 +1,6 @@
 //! Packs the files and directories that the services of a project bind.
 
+use std::collections::HashMap;
 use std::fs::{File, Metadata};
 use std::io::{self, BufWriter, Read, Seek};
 use std::os::unix::fs::MetadataExt;
@@ -23,6 +24,8 @@ const BUFFER_BYTES: usize = 256 << 10;
 
 struct Packer {
     archive: tar::Builder<BufWriter<File>>,
+    /// The first name of each file with several names, by its device and its inode.
+    first_names: HashMap<(u64, u64), PathBuf>,
     ui: Ui,
 }
 
@@ -41,7 +44,12 @@ pub(super) async fn add_copies(
         ui.note(&format!("copying {}", human::escape(&copy.path)));
         let fail = |e| Failure::failed(human::escape(&format!("cannot copy {}: {e}", copy.path)));
         let archive = tar::Builder::new(BufWriter::new(tempfile::tempfile().map_err(fail)?));
-        let mut tar = Packer { archive, ui }.pack_copy(copy).map_err(fail)?;
+        let packer = Packer {
+            archive,
+            first_names: HashMap::new(),
+            ui,
+        };
+        let mut tar = packer.pack_copy(copy).map_err(fail)?;
         if let Some(left) = room.checked_sub(tar.metadata().map_err(fail)?.len()) {
             let mut bytes = Vec::new();
             tar.read_to_end(&mut bytes).map_err(fail)?;
@@ -141,6 +149,15 @@ impl Packer {
         let fit = |id: u32| if id > MAX_ID { 0 } else { id.into() };
         header.set_uid(fit(found.uid()));
         header.set_gid(fit(found.gid()));
+        if found.is_file() && found.nlink() > 1 {
+            let first = self.first_names.entry((found.dev(), found.ino()));
+            let first = first.or_insert_with(|| name.to_owned());
+            if first != name {
+                header.set_entry_type(tar::EntryType::Link);
+                header.set_size(0);
+                return self.archive.append_link(&mut header, name, first);
+            }
+        }
         if found.is_symlink() {
             self.archive
                 .append_link(&mut header, name, path.read_link()?)

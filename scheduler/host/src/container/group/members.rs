@@ -9,6 +9,7 @@ use tidepool_scheduler_core::groups::networks::{build_hosts_file, find_owner, le
 use tidepool_scheduler_core::groups::volumes::{list_bound, locate_source};
 use tidepool_scheduler_core::groups::{GroupSpec, find_default};
 
+use super::blocked_mounts::drop_blocked_mounts;
 use crate::backend::Launch;
 use crate::container::layout::Layout;
 use crate::egress::trust::list_variables;
@@ -47,7 +48,12 @@ pub(crate) fn plan_members(launch: &Launch<'_>, is_new: bool) -> Result<Vec<Plan
     let layout = Layout::of(launch.spec);
     let planner = ServicePlanner { launch, plan };
     let plan_service = |position: usize| {
-        let (mounts, missing) = planner.list_mounts(position, &files);
+        let (mounts, mut missing) = planner.list_mounts(position, &files);
+        let mut spec = planner.build_spec(position, mounts);
+        if !is_new {
+            let upper = files.join(&plan.services()[position].name);
+            missing.extend(drop_blocked_mounts(&mut spec, &upper));
+        }
         let lacking = (!missing.is_empty()).then(|| missing.join("; "));
         if let Some(text) = lacking.as_ref().filter(|_| is_new) {
             return Err(layout.label_error(position, HostError::invalid(text)));
@@ -56,7 +62,7 @@ pub(crate) fn plan_members(launch: &Launch<'_>, is_new: bool) -> Result<Vec<Plan
             name: layout.name_member(&launch.name, position)?,
             service: layout.name_service(position).map(String::from),
             image: plan.images[position],
-            spec: planner.build_spec(position, mounts),
+            spec,
             lacking,
             init_key: blake3::keyed_hash(&launch.init_key, &position.to_le_bytes()).into(),
         })

@@ -218,7 +218,8 @@ impl<'a> GroupStart<'a> {
             let healthy = follow_health(program, check, Duration::from_millis(first_ms)).await?;
             self.note(position, |own| own.healthy = Some(healthy.clone()));
             // A program that is meant to end may do so before its first check.
-            if !is_awaited {
+            let is_done = program.read_state().await? == ProgramState::Ended(ExitStatus::Code(0));
+            if !is_awaited && !is_done {
                 healthy.map_err(HostError::invalid)?;
             }
         }
@@ -269,12 +270,13 @@ async fn follow_health(
         ended = program.wait_for_end(), if program.has_command() => drop(ended?),
     }
     loop {
-        let Some(why) = program.check_health(check).await? else {
-            return Ok(Ok(()));
-        };
+        let failure = program.check_health(check).await?;
         if let ProgramState::Ended(status) = program.read_state().await? {
             return Ok(Err(describe_end(program, status).await));
         }
+        let Some(why) = failure else {
+            return Ok(Ok(()));
+        };
         match counter.note_failure(since.elapsed()) {
             Some(pause) => tokio::time::sleep(pause).await,
             None => {

@@ -19,6 +19,7 @@ use crate::operations::pause::pause_instance;
 use crate::operations::replays::RESTORED;
 use crate::sandbox::TurnState;
 use crate::sandbox::limits::read_limits;
+use crate::sandbox::main_command::follow_restore;
 use crate::store::head::Head;
 use crate::turn::deferred::Rerun;
 use crate::turn::record::build_host_record;
@@ -54,6 +55,7 @@ impl Restore<'_> {
             sandbox.notices.lock().lacks_processes = None;
         }
         sandbox.notices.lock().diverged = state.untold_divergence.clone();
+        follow_restore(host, sandbox, state, false).await;
         host.publish_running(sandbox, state).await;
         sandbox.notices.lock().capture_error = None;
         sandbox.notices.lock().processes_lost = target.plan.notes.lacks_processes.clone();

@@ -5,7 +5,7 @@ use crate::checkpoint::frozen::sandbox::{FrozenSandbox, open_inside, open_path};
 use crate::checkpoint::repairs::files::file_metadata::edit_dir;
 use crate::checkpoint::repairs::files::inotify_paths::discard_events;
 use crate::checkpoint::repairs::files::removed_dirs::remove_as;
-use crate::config::HostMount;
+use crate::config::{HostMount, SandboxSpec};
 use crate::files::read_json;
 use crate::resources::id_range::IdRange;
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags};
@@ -62,7 +62,10 @@ impl PreparedVolumes {
     }
 
     /// Replaces the mounts of volumes among those of a member with the saved mounts.
-    pub fn replace_mounts(&self, position: usize, mounts: &mut Vec<HostMount>) {
+    pub fn replace_mounts(&self, position: usize, spec: &mut SandboxSpec) {
+        // CRIU brings each tmpfs back by itself. runc would only make its first mount point again.
+        spec.tmpfs.clear();
+        let mounts = &mut spec.mounts;
         mounts.retain(|mount| !mount.source.starts_with(self.files.join(VOLUMES_DIR)));
         for mount in self.saved.mounts.get(position).into_iter().flatten() {
             mounts.push(HostMount {

@@ -332,7 +332,7 @@ fn turn_of_a_group_says_when_its_volumes_rule_out_a_restore_of_processes() {
     run_in(&host, "g/reader", enter);
     let moved = host.exec("g", "mv /usr/local/games/inner /usr/local");
     let lacking = moved["turn"]["evidence"]["not_covered"].to_string();
-    assert!(lacking.contains("a moved directory"), "{lacking}");
+    assert!(lacking.contains("has moved out of the mount"), "{lacking}");
     assert_eq!(
         list_incidents(&host.kill_and_restore("g")),
         ["processes_lost!"]

@@ -66,6 +66,7 @@ pub(super) fn draw_turn(random: &mut Random, number: u64) -> (&'static str, Stri
             9 => format!("rm -r {dir}"),
             10 => format!("rm -r {dir}; mkdir -p {dir}"),
             11 => format!("mv -T {dir} {other_dir}.{number}; mkdir -p {dir}"),
+            12 if number.is_multiple_of(3) => format!("(exec tail -f {file} 7<{file}) {SETTLE}"),
             12 | 13 => format!("(exec sleep 9999 7<{file}) {SETTLE}"),
             14 => format!("(exec sleep 9999 7>>{file}) {SETTLE}"),
             15 => format!("(cd {dir} && exec sleep 9999) {SETTLE}"),

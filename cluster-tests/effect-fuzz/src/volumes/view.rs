@@ -59,6 +59,12 @@ impl View {
             .entry((found.dev(), found.ino()))
             .or_insert(name.clone());
         let (mode, links) = (found.mode(), found.nlink());
+        // Removed directories stay empty for ever, so no program can tell them apart by use.
+        let first = if found.is_dir() && links == 0 {
+            "removed"
+        } else {
+            first
+        };
         let mut line = format!("{name} is {first}, with mode {mode:o} and {links} links");
         if found.is_file() {
             let content = fs::read(path).context(name.clone())?;

@@ -76,13 +76,18 @@ impl Survey {
         }
         let processes = FoundProcesses::find(&sandbox, work)?;
         let dirs = FoundDirs::find(&sandbox, record.ids)?;
-        let scan = inotify_paths::write_cache(&sandbox, &record.layers.merged, &dirs.links, work)?;
+        let volumes = match record.member {
+            Some(_) => MountedVolumes::find(&sandbox, &record.layers.upper)?,
+            None => MountedVolumes::default(),
+        };
+        volumes.refuse_moved_dirs(&sandbox)?;
+        let mut known = volumes.list_sources(&sandbox);
+        known.extend(dirs.links.clone());
+        let scan = inotify_paths::write_cache(&sandbox, &record.layers.merged, &known, work)?;
         let socket_files = FoundFiles::find(&sandbox, record)?;
         let queues = unix_clients::find_queues(&sandbox, &socket_files.list_listeners())?;
         let queued = QueuedBytes::new(&target.images);
-        let mut volumes = MountedVolumes::default();
         let tcp_connections = if record.member.is_some() {
-            volumes = MountedVolumes::find(&sandbox, &record.layers.upper)?;
             // Its group saves them, after the dumps of all members.
             Vec::new()
         } else {

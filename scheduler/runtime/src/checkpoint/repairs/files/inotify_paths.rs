@@ -27,12 +27,12 @@ const LAST_CACHE: &str = "watched-paths";
 pub(crate) type Inode = (u64, u64);
 
 /// Writes the paths of watched files into CRIU's work directory, and returns lines for its
-/// configuration. `root` is the host's path of the sandbox's root; `removed` has paths that lead to
-/// removed directories.
+/// configuration. `root` is the host's path of the sandbox's root; `known` has the paths that no
+/// search would find, such as those of removed directories.
 pub(crate) fn write_cache(
     sandbox: &FrozenSandbox,
     root: &Path,
-    removed: &BTreeMap<Inode, PathBuf>,
+    known: &BTreeMap<Inode, PathBuf>,
     work: &Path,
 ) -> io::Result<&'static str> {
     let mut watched = BTreeSet::new();
@@ -48,10 +48,10 @@ pub(crate) fn write_cache(
     }
     let device = kernel_device(fs::metadata(root)?.dev());
     let watches_other_device = watched.iter().any(|(dev, _)| *dev != device);
-    watched.retain(|inode| inode.0 == device && !removed.contains_key(inode));
+    watched.retain(|inode| inode.0 == device && !known.contains_key(inode));
     let mut paths = find_at_last_paths(sandbox, &last, &mut watched);
     paths.extend(find_below(root, watched)?);
-    let entries = paths.iter().chain(removed).map(|((device, inode), path)| {
+    let entries = paths.iter().chain(known).map(|((device, inode), path)| {
         let mut entry = Message::from_numbers(&[(1, *device), (2, *inode)]);
         entry.set_bytes(3, path.as_os_str().as_bytes());
         entry

@@ -4,7 +4,8 @@
 //! and its images name a temporary file for each. `shared_volumes` makes these for the whole group:
 //! see `docs/design/92-groups.md`.
 
-use crate::checkpoint::frozen::sandbox::{FrozenSandbox, INIT_PID, strip_deleted};
+use super::inotify_paths::Inode;
+use crate::checkpoint::frozen::sandbox::{FrozenSandbox, INIT_PID, kernel_device, strip_deleted};
 use crate::checkpoint::images::edits::{Edit, Images, file, regular};
 use crate::processes::read_lossy;
 use rustix::fs::{AtFlags, CWD, FileType, Stat, StatxFlags};
@@ -81,6 +82,31 @@ impl MountedVolumes {
 
     pub(crate) fn has_lost_names(&self) -> bool {
         !self.lost.is_empty() || self.mounts.iter().any(|mount| mount.has_lost_source)
+    }
+
+    pub(crate) fn refuse_moved_dirs(&self, sandbox: &FrozenSandbox) -> io::Result<()> {
+        let is_dir = |file: &LostFile| FileType::from_raw_mode(file.status.st_mode).is_dir();
+        match (self.lost.iter()).find(|file| is_dir(file) && !file.is_made_by_host()) {
+            None => Ok(()),
+            Some(file) => Err(io::Error::other(format!(
+                "{} holds a directory that has moved out of the mount {:?}; restart that process",
+                sandbox.describe_process(file.pid),
+                self.mounts[file.mount].point
+            ))),
+        }
+    }
+
+    /// Returns the mount points by the inodes of their sources. CRIU finds no name for a watched
+    /// source that is a single file, or that has lost its name.
+    pub(crate) fn list_sources(&self, sandbox: &FrozenSandbox) -> BTreeMap<Inode, PathBuf> {
+        let describe = |mount: &VolumeMount| {
+            let status = sandbox.stat(&mount.point).ok()?;
+            Some((
+                (kernel_device(status.st_dev), status.st_ino),
+                mount.point.clone(),
+            ))
+        };
+        self.mounts.iter().filter_map(describe).collect()
     }
 
     /// Lists the paths of the temporary files inside, by CRIU's names of the lost files.

@@ -1,4 +1,5 @@
 #!/bin/sh
+# shellcheck disable=SC2153,SC3045 # The project sets the variables, and the shell is busybox.
 # The program of every generated service. It writes what it sees into the shared volume /report.
 # ROLE is `server` or `job`. It fails FAILURES times first, and ends with CODE.
 me=/report/$NAME

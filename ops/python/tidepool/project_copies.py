@@ -9,8 +9,8 @@ import logging
 import tarfile
 import tempfile
 from base64 import b64encode
-from copy import deepcopy
 from contextlib import suppress
+from copy import deepcopy
 from pathlib import Path
 from typing import IO
 

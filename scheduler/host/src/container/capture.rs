@@ -103,6 +103,7 @@ impl CaptureContext<'_> {
         let files = self.capture_files(&look.files).await?;
         if let Some(files) = &files {
             self.add_holders(work, look, files).await;
+            self.add_holders_of_lost_files(work).await?;
         }
         // This check comes last, so that it covers both the files and the lists of held files.
         let mut is_consistent = true;

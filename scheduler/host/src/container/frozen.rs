@@ -203,8 +203,8 @@ impl CaptureContext<'_> {
         }
         let mut dump = None;
         let mut is_touched = false;
+        self.add_holders_of_lost_files(work).await?;
         if !work.list_due().is_empty() {
-            self.add_holders_of_lost_files(work).await?;
             self.reserve_dirs(work, &mut dirs, true).await?;
             dump = Some(self.dump_members(dirs, &look).await?);
             // CRIU works inside the roots, and a member runs between two tries of its dump.
@@ -302,8 +302,9 @@ impl CaptureContext<'_> {
         users.iter().any(Option::is_some).then_some(users)
     }
 
-    async fn add_holders_of_lost_files(&self, work: &mut Work) -> Result<()> {
-        let users = self.list_volume_users();
+    /// A write to such a file changes no path, so only a dump saves it.
+    pub(super) async fn add_holders_of_lost_files(&self, work: &mut Work) -> Result<()> {
+        let users = self.list_volume_users().filter(|_| !work.is_dropped);
         let Some(users) = users.filter(|users| work.list_due().len() < users.len()) else {
             return Ok(());
         };

@@ -1,6 +1,7 @@
 """The official client of MCP for Python, over stdio and over HTTP."""
 
 import contextlib
+import functools
 import json
 import subprocess
 
@@ -135,3 +136,19 @@ def test_server_acts_only_for_the_token_of_a_team(member, url):
     assert without_team.returncode == 2 and "only for a team" in without_team.stderr
     code, _, errors = member.attempt("tidepool mcp --listen 0.0.0.0:0")
     assert code == 2 and "no loopback address" in errors
+
+
+@pytest.mark.parametrize("transport", ["stdio", "http"])
+def test_long_call_reports_progress(member, box, url, transport):
+    reports = []
+
+    async def note(progress, *_):
+        reports.append(progress)
+
+    with open_http(url, member.token) if transport == "http" else member.open_stdio() as tools:
+        arguments = {"sandbox": box, "command": "until [ -e /go ]; do sleep 0.1; done"}
+        call = functools.partial(tools.client.call_tool, progress_callback=note)
+        waiting = tools.portal.start_task_soon(call, "run_command", arguments)
+        wait_until("progress is reported", lambda: reports)
+        member.execute(box, "touch /go")
+        assert not waiting.result().is_error

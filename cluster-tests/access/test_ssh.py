@@ -11,6 +11,7 @@ import subprocess
 import termios
 import threading
 
+from conftest import operate
 from launcher import wait_until
 from members import Terminal
 
@@ -184,3 +185,31 @@ def test_terminal_leaves_the_alternate_screen_when_a_rollback_ends_its_command(
     member.ask(f"rollback {box} --to @1")
     terminal.expect("\x1b[?1047l")
     assert terminal.process.wait() == 255
+
+
+def test_filter_prints_after_its_command_and_no_download_is_logged(member, box):
+    script = "exec > >(sleep 0.2; tr a-z A-Z); echo download; echo note >&2"
+    assert member.run(f"ssh -n {box}.tidepool '{script}'") == "DOWNLOAD\n"
+    assert member.run(f"ssh -n {box}.tidepool 'sleep 999 & echo left'") == "left\n"
+    assert member.attempt(f"tidepool logs {box}")[1:] == (b"", "note\n")
+
+
+def test_master_ends_with_its_sandbox(member, box, start):
+    master = start(f"ssh -M -N -S control {box}.tidepool")
+    wait_until("the connection is open", (member.directory / "control").exists)
+    member.ask(f"sandbox rm {box} --forget")
+    member.ask(f"sandbox create {box} small")
+    assert member.attempt(f"ssh -n -S control {box}.tidepool true")[0] == 255
+    master.wait()
+
+
+def test_terminal_and_remote_port_hold_up_no_move(member, box, open_terminal):
+    terminal = open_terminal(f"-R 0.0.0.0:9090:localhost:1 {box}.tidepool")
+    terminal.type("kept=6; echo set $kept")
+    terminal.expect("set 6")
+    here = member.ask(f"sandbox show {box}")["host"]
+    other = next(host["name"] for host in operate("host list") if host["name"] != here)
+    assert operate(f"sandbox move lab~{box} {other}")
+    terminal.expect("the session goes on")
+    terminal.type("until : </dev/tcp/127.0.0.1/9090; do sleep 0.1; done; echo $((kept * 7))")
+    terminal.expect("42")

@@ -36,7 +36,7 @@ SHARED = re.compile(
     r"Sandbox(Spec|Name|Error|Freezer)|HostMount|Network|Total(Limits|Memory)|Shortcuts?"
     r"|InitClient|INIT_PORT\w*|Key|Job\w*|LogPiece|Finished|ExitStatus|ErrorKind|SignalScope"
     r"|NetworkProblem|LinkRange|Router|NameAnswer|Traffic|join_helper_cgroup"
-    r"|list_search_domains|BoundDir"
+    r"|list_search_domains|BoundDir|AS_SERVICE|TMPFS_PREFIX|WITHOUT_LOGIN|PIPED_SSH_PREFIX"
 )
 RUNTIME_PATH = re.compile(r"\btidepool_runtime\b(?:::(\{[^}]*\}|\w+))?")
 

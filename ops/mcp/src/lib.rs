@@ -7,12 +7,13 @@
 //! - `server`: the protocol, and the transport over stdio
 //! - `tools`: the list of tools, and a file for each group of them
 //! - `tool`: the parts that all tools share; `excerpt`: output that is cut to a limit
-//! - `cancellations`: the calls under way over HTTP
+//! - `cancellations`: the calls under way over HTTP; `stdin`: the requests over stdio
 
 mod cancellations;
 mod excerpt;
 mod http;
 mod server;
+mod stdin;
 mod tool;
 mod tools;
 

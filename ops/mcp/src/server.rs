@@ -1,10 +1,13 @@
 //! The handler of the protocol's requests, and the transport over stdio.
 
+use std::convert::Infallible;
 use std::io;
+use std::time::Duration;
 
 use rmcp::model::{
-    CallToolRequestParams, CallToolResponse, CallToolResult, ContentBlock, Implementation,
-    ListToolsResult, PaginatedRequestParams, ServerCapabilities, ServerConfig,
+    CallToolRequestParams, CallToolResponse, CallToolResult, ContentBlock, CustomRequest,
+    CustomResult, ErrorCode, Implementation, ListToolsResult, PaginatedRequestParams,
+    ProgressNotificationParam, ServerCapabilities, ServerConfig,
 };
 use rmcp::service::RequestContext;
 use rmcp::{ErrorData, RoleServer, ServerHandler, ServiceExt};
@@ -13,9 +16,11 @@ use tidepool_host_client::{ClientError, HostClient, calls};
 use tidepool_proto::ErrorReason;
 
 use crate::cancellations::Cancellations;
+use crate::stdin::{UNREADABLE, open_stdin};
 use crate::tool::{Caller, refuse};
 use crate::tools::TOOLS;
 
+const PROGRESS_PAUSE: Duration = Duration::from_secs(2);
 const INSTRUCTIONS: &str = "\
 Tidepool runs Linux sandboxes. Each command and each written file ends with a checkpoint of the \
 sandbox's files and processes, named like `@7`. To try something risky, fork the sandbox and merge \
@@ -59,7 +64,7 @@ impl McpServer {
 
     /// Serves the client on stdin and stdout, until it leaves.
     pub async fn serve_stdio(self) -> io::Result<()> {
-        let transport = (tokio::io::stdin(), tokio::io::stdout());
+        let transport = (open_stdin(), tokio::io::stdout());
         let running = self.serve(transport).await.map_err(io::Error::other)?;
         running.waiting().await.map(drop).map_err(io::Error::other)
     }
@@ -75,6 +80,20 @@ fn explain(error: &ClientError) -> String {
         _ => return error.to_string(),
     };
     format!("{error}; {advice}")
+}
+
+/// Tells a client with a progress token that its call goes on, so that it extends its time-out.
+async fn report_progress(context: &RequestContext<RoleServer>) -> Infallible {
+    let Some(token) = context.meta.get_progress_token() else {
+        return std::future::pending().await;
+    };
+    let mut seconds = 0.0;
+    loop {
+        tokio::time::sleep(PROGRESS_PAUSE).await;
+        seconds += PROGRESS_PAUSE.as_secs_f64();
+        let progress = ProgressNotificationParam::new(token.clone(), seconds);
+        let _ = context.peer.notify_progress(progress).await;
+    }
 }
 
 impl ServerHandler for McpServer {
@@ -103,19 +122,39 @@ impl ServerHandler for McpServer {
             return Err(ErrorData::invalid_params(text, None));
         };
         let cancelled = context.ct.child_token();
-        let _open =
-            (self.cancellations.as_ref()).map(|all| all.open(context.id, cancelled.clone()));
+        let _open = (self.cancellations.as_ref())
+            .map(|all| all.open(context.id.clone(), cancelled.clone()));
         let caller = Caller {
             host: self.host.clone(),
             may_use_network: self.settings.network,
             cancelled,
         };
         let arguments = Value::Object(request.arguments.unwrap_or_default());
+        let called = tokio::select! {
+            called = (entry.call)(arguments, caller) => called,
+            never = report_progress(&context) => match never {},
+        };
         // A failure is a result too, so that the model reads it and can react.
-        let result = match (entry.call)(arguments, caller).await {
+        let result = match called {
             Ok(result) => CallToolResult::structured(result),
             Err(e) => CallToolResult::error(vec![ContentBlock::text(explain(&e))]),
         };
         Ok(result.into())
+    }
+
+    async fn on_custom_request(
+        &self,
+        request: CustomRequest,
+        _: RequestContext<RoleServer>,
+    ) -> Result<CustomResult, ErrorData> {
+        if request.method != UNREADABLE {
+            return Err(ErrorData::new(
+                ErrorCode::METHOD_NOT_FOUND,
+                request.method,
+                None,
+            ));
+        }
+        let text = "the request is no valid text; it may have half a surrogate pair";
+        Err(ErrorData::parse_error(text, request.params))
     }
 }

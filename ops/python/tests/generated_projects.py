@@ -71,7 +71,7 @@ class Project:
             service["secrets"] = ["key"]
         sized = []
         if self.maybe():
-            service["tmpfs"] = f"/scratch:size={choose([1, 8])}m{choose(['', ',mode=770'])}"
+            service["tmpfs"] = f"/scratch:size={choose([1, 8])}m,mode={choose([1777, 770])}"
             sized.append("/scratch")
         if self.maybe():
             service["shm_size"] = choose(["16m", "1gb"])

@@ -6,6 +6,7 @@ TIDEPOOL_PROJECT_SEEDS=FIRST..END chooses other seeds.
 import json
 import os
 import shlex
+import time
 from functools import partial
 from pathlib import Path
 
@@ -26,6 +27,17 @@ class UnderDocker:
     def run(self, service: str, script: str, user: str | None = None) -> str:
         options = ["-T", *["--user", user] * bool(user)]
         return self.compose("exec", *options, service, "sh", "-c", script)
+
+    def wait_for_last_start(self) -> None:
+        """Docker refuses a command in a service that restarts."""
+        deadline = time.monotonic() + 240
+        while True:
+            try:
+                self.run("a", "test -e /report/a.ready")
+                return
+            except AssertionError:
+                if time.monotonic() > deadline:
+                    raise
 
     def stop(self, service: str) -> int:
         self.compose("stop", service)
@@ -76,6 +88,7 @@ def test_project_behaves_as_under_docker_also_in_a_fork_and_after_a_restore(
     judge = UnderDocker(docker, project)
     try:
         judge.compose("up", "--detach", "--no-build")
+        judge.wait_for_last_start()
         expected = observe(judge, project)
     finally:
         judge.compose("down", "--volumes", "--timeout=0")

@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use russh::keys::PrivateKey;
 use russh::keys::ssh_key::private::Ed25519Keypair;
+use russh::keys::{PrivateKey, PublicKey};
 use russh::server::{Auth, ChannelOpenHandle, Config, Handler, Msg, Session};
-use russh::{Channel, ChannelId, Pty};
+use russh::{Channel, ChannelId, Disconnect, Pty};
 use tidepool_basics::tasks;
 use tidepool_host_client::ClientError;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -87,14 +87,30 @@ impl Handler for Connection {
         Ok(Auth::Accept)
     }
 
+    /// Libraries insist on a password or a key. Any will do, since the token is the credential.
+    async fn auth_password(&mut self, user: &str, _: &str) -> Result<Auth, SshError> {
+        self.auth_none(user).await
+    }
+
+    async fn auth_publickey(&mut self, user: &str, _: &PublicKey) -> Result<Auth, SshError> {
+        self.auth_none(user).await
+    }
+
     async fn channel_open_session(
         &mut self,
         channel: Channel<Msg>,
         reply: ChannelOpenHandle,
-        _: &mut Session,
+        session: &mut Session,
     ) -> Result<(), SshError> {
         let channel = ClientChannel::new(channel, self.flow.clone());
-        tasks::spawn(serve_session(self.login()?, channel));
+        let (login, client) = (self.login()?, session.handle());
+        tasks::spawn(async move {
+            // A master of ControlPersist would keep the name from a new sandbox.
+            if serve_session(login.clone(), channel).await && login.is_sandbox_gone().await {
+                let (reason, text) = (Disconnect::ByApplication, "the sandbox is gone".into());
+                let _ = client.disconnect(reason, text, String::new()).await;
+            }
+        });
         reply.accept().await;
         Ok(())
     }
@@ -122,7 +138,10 @@ impl Handler for Connection {
         session: &mut Session,
     ) -> Result<bool, SshError> {
         let (login, wished) = (self.login()?, *port);
-        let open = async move { Listener::open(login, check_address(host, wished)?).await };
+        // Like sshd by default, it listens only on the loopback for a wildcard.
+        let is_wildcard = ["", "*", "0.0.0.0", "::"].contains(&host);
+        let inside = if is_wildcard { "localhost" } else { host };
+        let open = async move { Listener::open(login, check_address(inside, wished)?).await };
         match open.await {
             Ok(listener) => {
                 *port = listener.port.into();

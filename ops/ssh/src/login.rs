@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tidepool_host_client::{HostClient, Tunnel, calls, generate_key, outlast_failover, read_start};
+use tidepool_proto::ErrorKind;
 use tidepool_proto::api::ExecRequest;
 use tidepool_proto::api::files::{FILE_TOOL, FileKind, FileQuery};
 
@@ -83,6 +84,15 @@ impl Login {
     pub(crate) fn build_tool_request(&self, arguments: &[&str]) -> ExecRequest {
         let argv = FILE_TOOL.iter().chain(arguments);
         self.build_request(argv.map(|word| (*word).to_owned()).collect())
+    }
+
+    pub(crate) async fn is_sandbox_gone(&self) -> bool {
+        let shown = self
+            .to
+            .host
+            .ask(&calls::show_sandbox(&self.to.sandbox))
+            .await;
+        shown.is_err_and(|e| e.kind() == ErrorKind::NotFound)
     }
 
     /// Connects to a port on the sandbox's loopback.

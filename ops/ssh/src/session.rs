@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use russh::ChannelMsg;
+use tidepool_host_client::generate_key;
 use tidepool_proto::api::{ExecRequest, OutputStream, Resize};
 use tidepool_proto::turn::ExitStatus;
 
@@ -16,6 +17,8 @@ use crate::terminal::Terminal;
 use crate::{Result, fail};
 
 pub(crate) const SFTP: &str = "sftp";
+/// Init and the host know a command without a terminal by this start of its key.
+const PIPED_PREFIX: &str = "ssh-piped-";
 /// The exit code of `ssh` for a failure of its own.
 const EXIT_BROKEN: u8 = 255;
 
@@ -32,18 +35,21 @@ struct SessionSetup {
     tty: Option<Resize>,
 }
 
-pub(crate) async fn serve_session(login: Arc<Login>, mut channel: ClientChannel) {
+/// Returns whether the session has ended with the code of a failure.
+pub(crate) async fn serve_session(login: Arc<Login>, mut channel: ClientChannel) -> bool {
     let Some(setup) = read_setup(&mut channel).await else {
-        return;
+        return false;
     };
     let closed = channel.closed.clone();
     // If the client leaves, the response is dropped, and the host hangs up the command.
     let run = run_program(&login, setup, &mut channel);
-    if let Some(code) = closed.run_until_cancelled(run).await {
-        channel.output.send_exit_code(code).await;
-        channel.output.send_end().await;
-        channel.output.close().await;
-    }
+    let Some(code) = closed.run_until_cancelled(run).await else {
+        return false;
+    };
+    channel.output.send_exit_code(code).await;
+    channel.output.send_end().await;
+    channel.output.close().await;
+    code == EXIT_BROKEN
 }
 
 async fn read_setup(channel: &mut ClientChannel) -> Option<SessionSetup> {
@@ -87,6 +93,9 @@ fn build_request(login: &Login, setup: &SessionSetup) -> Result<ExecRequest> {
     let mut request = login.build_request(argv);
     request.env.extend_from_slice(&setup.env);
     request.tty = setup.tty;
+    if request.tty.is_none() {
+        request.key = format!("{PIPED_PREFIX}{}", generate_key());
+    }
     Ok(request)
 }
 

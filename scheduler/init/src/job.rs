@@ -11,10 +11,13 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 use tidepool_init::message::{ErrorKind, ExitStatus, JobDetails, JobInfo, SpawnRequest};
-use tidepool_init::{END_WITH_STREAMS, KEPT_OUTPUT_BYTES, MAX_DATA};
+use tidepool_init::{END_WITH_STREAMS, KEPT_OUTPUT_BYTES, MAX_DATA, PIPED_SSH_PREFIX};
 
 /// Limit of input that waits for a job. Beyond it, the client has to wait.
 pub(crate) const MAX_INPUT_BACKLOG: usize = 256 * 1024;
+/// sshd waits for all writers of a command's output. Here a server in the background must not hold
+/// the command for ever, since programs of earlier releases rely on that.
+const FILTER_TIME: Duration = Duration::from_secs(3);
 /// Limit of reads from one stream in a row, so that a process that always writes delays nobody.
 pub(crate) const MAX_READS: usize = 4;
 /// Time between SIGTERM and SIGKILL for a job that ran out of time.
@@ -352,7 +355,7 @@ impl Job {
             (&mut self.stderr, needed.stderr, true),
         ] {
             output.read(needed_from, scratch, |offset, data| {
-                if self.is_logged {
+                if self.is_logged && (stderr || !self.id.starts_with(PIPED_SSH_PREFIX)) {
                     log.push(&self.id, stderr, Some(offset), data);
                 }
             });
@@ -374,7 +377,11 @@ impl Job {
     ///
     /// All of its output is in the pipes by now. Later output comes from background processes.
     pub(crate) fn handle_exit(&mut self, status: ExitStatus) {
-        if self.ends_with_streams && !self.tty && !self.is_dismissed {
+        let awaits_filters = self.id.starts_with(PIPED_SSH_PREFIX) && self.signal_at.is_none();
+        if (self.ends_with_streams || awaits_filters) && !self.tty && !self.is_dismissed {
+            if awaits_filters {
+                self.signal_at = Instant::now().checked_add(FILTER_TIME);
+            }
             self.phase = Phase::Lingering(status);
             return;
         }
@@ -400,6 +407,10 @@ impl Job {
 
     /// Signals a job that is out of time: first SIGTERM, then SIGKILL.
     pub(crate) fn signal_timeout(&mut self) {
+        if matches!(self.phase, Phase::Lingering(_)) && !self.ends_with_streams {
+            self.signal_at = None;
+            return self.dismiss();
+        }
         if self.ends_with_streams {
             if self.is_alive() {
                 let _ = sys::kill(self.pid, libc::SIGKILL);

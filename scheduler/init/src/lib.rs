@@ -47,6 +47,9 @@ pub const TMPFS_PREFIX: &str = "TIDEPOOL_JOB_TMPFS=";
 /// Among the variables of the set-up, this one has the resource limits of jobs, as
 /// `NAME:NUMBER:SOFT:HARD` with commas between them. `NUMBER` is that of `setrlimit`.
 pub const LIMITS_VARIABLE: &str = "TIDEPOOL_JOB_LIMITS";
+/// Begins the id of an SSH command without a terminal. Its standard output may be a download, and
+/// is not logged. The job waits a moment for the output of filters that it has started.
+pub const PIPED_SSH_PREFIX: &str = "ssh-piped-";
 /// Limit of a frame's payload in bytes.
 pub const MAX_FRAME: usize = 4 * 1024 * 1024;
 /// Limit of job output or input in one frame, in bytes.

@@ -119,7 +119,7 @@ pub use tidepool_init::auth::Key;
 pub use tidepool_init::message::{
     ErrorKind, ExitStatus, JobDetails, JobInfo, LogPiece, SignalScope,
 };
-pub use tidepool_init::{AS_SERVICE, TMPFS_PREFIX, WITHOUT_LOGIN};
+pub use tidepool_init::{AS_SERVICE, PIPED_SSH_PREFIX, TMPFS_PREFIX, WITHOUT_LOGIN};
 pub use total_memory::TotalMemory;
 
 /// The static init program of sandboxes, built together with this crate.

@@ -27,7 +27,7 @@ pub struct Counts {
     pub restores: u64,
     /// Restores in which a mount or a process had a file without a name.
     pub restores_of_lost_files: u64,
-    /// Turns that said that they lack the processes, by the end of their reason.
+    /// Turns that said that they lack the processes, by the start of their reason.
     pub refusals: BTreeMap<String, u64>,
     pub findings: u64,
 }
@@ -102,7 +102,7 @@ impl<'a> GroupRun<'a> {
             let done = ask(self.host, &exec)?;
             let evidence = serde_json::from_value::<Evidence>(done["turn"]["evidence"].clone())?;
             if let Some(why) = evidence.lacks_processes() {
-                let reason = why.rsplit(": ").next().unwrap_or_default();
+                let reason = why.split(": ").nth(1).unwrap_or(why);
                 *self.counts.refusals.entry(reason.into()).or_default() += 1;
                 return Ok(());
             }

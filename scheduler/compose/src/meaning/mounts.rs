@@ -326,6 +326,8 @@ pub(super) fn inherit_mounts(
         let heir = &mut services[index];
         for mut mount in given {
             mount.read_only |= mode == "ro";
+            // Docker fills no inherited volume from the image of the heir.
+            mount.no_copy = true;
             if heir.mounts.iter().all(|own| own.target != mount.target) {
                 heir.mounts.push(mount);
             }

@@ -37,6 +37,9 @@ const RETRY: Duration = Duration::from_millis(500);
 /// The wait of a drain for a sandbox that cannot be saved doubles up to this.
 const LONGEST_RETRY: Duration = Duration::from_secs(30);
 
+/// A move that waits longer for a command names that command in an event.
+const SILENT_WAIT: Duration = Duration::from_secs(3);
+
 /// The most checkpoints that are taken ahead of the last one.
 const MAX_ROUNDS: usize = 3;
 /// A checkpoint of at most this age is as good as a new one.
@@ -233,7 +236,14 @@ impl Departure<'_> {
         sandbox: &'s Sandbox,
     ) -> Option<(Boundary, Option<RwLockWriteGuard<'s, ()>>)> {
         let calm = async {
-            sandbox.running_commands().wait_for_interactive().await;
+            let commands = sandbox.running_commands();
+            let ended = tokio::time::timeout(SILENT_WAIT, commands.wait_for_interactive()).await;
+            if let Some(command) = commands.find_obstacle().filter(|_| ended.is_err()) {
+                let what = format!("cannot move before the end of `{command}`");
+                let why = "that command reads input from its client";
+                note_trouble(self.host, sandbox, "sandbox.blocked", &what, why);
+            }
+            commands.wait_for_interactive().await;
             let no_requests = finish_model_requests(sandbox).await;
             let boundary = sandbox.order().add_boundary();
             boundary.begin_capture().await;

@@ -2,6 +2,7 @@
 //! entries; requests for input and listings read them, and a move waits for the interactive ones.
 
 use parking_lot::{Mutex, MutexGuard};
+use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_proto::api::*;
 use tidepool_proto::turn::RequestDigest;
 use tidepool_runtime::{JobControl, JobRequest};
@@ -34,6 +35,14 @@ pub(crate) fn describe_request(service: Option<String>, job: JobRequest) -> Exec
     }
 }
 
+/// Returns whether a move has to wait for the end of a command. `tidepool ssh` attaches its
+/// terminals again by itself, and opens the ports of `-R` anew.
+pub(crate) fn holds_up_moves(request: &ExecRequest) -> bool {
+    let is_listener = (request.argv.iter().take(3)).eq(FILE_TOOL.into_iter().chain(["listen"]));
+    let comes_back = request.key.starts_with("ssh-") && (request.tty.is_some() || is_listener);
+    request.is_interactive() && !comes_back
+}
+
 /// A command whose turn is under way.
 pub(crate) struct RunningCommand {
     pub(crate) key: String,
@@ -43,6 +52,7 @@ pub(crate) struct RunningCommand {
     pub(crate) started_ms: u64,
     /// It has input that cannot be sent twice.
     pub(crate) is_interactive: bool,
+    pub(crate) holds_up_moves: bool,
     /// It has a terminal or input, in the foreground or in the background.
     pub(crate) has_input: bool,
     /// Closed when the client is gone.
@@ -86,10 +96,17 @@ impl RunningCommands {
         self.0.lock()
     }
 
-    /// Waits until no interactive command runs: a foreground command with stdin or a terminal.
+    /// Returns the command line of a command that holds up moves.
+    pub(crate) fn find_obstacle(&self) -> Option<String> {
+        let commands = self.lock();
+        let found = commands.iter().find(|command| command.holds_up_moves);
+        found.map(|command| command.command.clone())
+    }
+
+    /// Waits until no command holds up moves.
     pub(crate) async fn wait_for_interactive(&self) {
         loop {
-            let mut running = match self.lock().iter().find(|command| command.is_interactive) {
+            let mut running = match self.lock().iter().find(|command| command.holds_up_moves) {
                 Some(command) => command.on_end.subscribe(),
                 None => return,
             };

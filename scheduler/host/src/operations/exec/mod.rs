@@ -41,7 +41,7 @@ use crate::operations::deaths::handle_death;
 use crate::operations::replays::{judge_replay, log_replay, note_replayed_change};
 use crate::operations::sleep::use_sandbox;
 use crate::progress::QUEUED_EVENTS;
-use crate::sandbox::commands::{RunningCommand, describe_command};
+use crate::sandbox::commands::{RunningCommand, describe_command, holds_up_moves};
 use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::members::find_init_of;
 use crate::sandbox::sleep::Use;
@@ -571,6 +571,7 @@ impl Exec {
             command: self.describe(),
             started_ms: now_ms(),
             is_interactive: self.request.is_interactive(),
+            holds_up_moves: holds_up_moves(&self.request),
             has_input: self.request.stdin || self.request.tty.is_some(),
             client: self.tx.downgrade(),
             has_new_job: false,

@@ -15,7 +15,7 @@ use tidepool_proto::api::SandboxState;
 use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_proto::api::logs::{LogEntry, LogPage, LogQuery};
 use tidepool_proto::turn::{Output, TurnRecord};
-use tidepool_runtime::LogPiece;
+use tidepool_runtime::{LogPiece, PIPED_SSH_PREFIX};
 
 use self::cursor::Cursor;
 use self::merge::{Journaled, Merge, keep_tail};
@@ -243,7 +243,9 @@ impl Reader<'_> {
             return Ok(true);
         };
         let mut is_whole = true;
-        for (output, is_stderr) in [(&result.stderr, true), (&result.stdout, false)] {
+        let stdout =
+            Some((&result.stdout, false)).filter(|_| !turn.key.starts_with(PIPED_SSH_PREFIX));
+        for (output, is_stderr) in [(&result.stderr, true)].into_iter().chain(stdout) {
             let stream = Journaled {
                 key: &turn.key,
                 is_stderr,

@@ -70,7 +70,8 @@ def split_rows(page: str) -> list[tuple[str, list[str]]]:
 def replace_rows(page: Path, new: dict[str, list[str]]) -> None:
     lines = []
     for line, cells in split_rows(page.read_text()):
-        if cells and cells[0] in new:
+        # A row of two cells explains a figure, and has none.
+        if len(cells) > 2 and cells[0] in new:
             figures = new[cells[0]][:-1][: len(cells)]
             line = f"| {' | '.join(figures + cells[len(figures) :])} |"
         lines.append(line)

@@ -118,7 +118,7 @@ def test_host_reads_none_of_its_own_files_and_variables(client: Client, tmp_path
     path.write_text("services: {a: {image: b, env_file: vars, environment: [PATH]}}")
     env.write_text("FROM=disk")
     project = client.read_compose(path, variables={}, texts={env: "FROM=client"})
-    assert project.group["services"][0]["env"] == ["FROM=client"]
+    assert project.group["services"][0]["env"] == ["FROM=client", "TIDEPOOL_UNSET=PATH"]
 
 
 @pytest.mark.parametrize(

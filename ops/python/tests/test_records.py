@@ -34,7 +34,7 @@ LEFT_OUT = {
     "FileInfo": "metadata target",
     "Health": "checked_ms host",
     "ImageInfo": "created_ms domain fetched_bytes labels layers on_build sent_bytes shell tree",
-    "Log": "is_stopped next sandbox",
+    "Log": "has_main_ended is_stopped next sandbox",
     "LogEntry": "is_stderr",
     "Output": "offset",
     "Patch": "from to",

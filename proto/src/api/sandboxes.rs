@@ -164,7 +164,7 @@ impl CreateSandbox {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MainCommand {
     pub key: String,
-    /// Set once it has ended, as a shell would report it. A rollback does not take it back.
+    /// Set once it has ended, as a shell would report it. It follows rollbacks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<u8>,
     /// The sandbox is deleted shortly after the end of the command.

@@ -23,7 +23,8 @@ fn signals_pass_through_init_whose_memory_and_descriptors_stay_closed() {
     let program = "trap 'echo HUP >>/got' HUP; : >/got; sleep 999 & while :; do wait; done
         echo never >/proc/1/fd/1";
     let group = json!({"services": [
-        {"name": "a", "image": "small", "command": ["sh", "-c", program], "restart": {"policy": "always"}},
+        {"name": "a", "image": "small", "command": ["sh", "-c", program],
+         "restart": {"policy": "always"}},
     ]});
     let created = host
         .api()

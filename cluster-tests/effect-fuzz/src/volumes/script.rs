@@ -29,7 +29,8 @@ pub(super) fn draw_group(random: &mut Random) -> Value {
     let mut describe = |name: &str, mounts: &[(&str, &str)]| {
         let describe_mount = |(subpath, target): &(&str, &str)| {
             let subpath = Some(subpath).filter(|path| !path.is_empty());
-            json!({"volume": "v", "subpath": subpath, "target": target, "read_only": random.one_in(3)})
+            json!({"volume": "v", "subpath": subpath, "target": target,
+                   "read_only": random.one_in(3)})
         };
         json!({"name": name, "image": "small",
                "mounts": Vec::from_iter(mounts.iter().map(describe_mount))})

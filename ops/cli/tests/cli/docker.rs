@@ -48,7 +48,8 @@ const COMMON_LINES: [(&str, Outcome); 40] = [
     ("run --name web --init --platform linux/amd64 --restart no --cap-add CHOWN --memory-swap -1 \
       --shm-size 1m --tmpfs /t:size=1k --ulimit core=0:-1 --add-host db:::1 \
       --mount type=bind,src=/a,dst=/b,readonly app", Does(
-        &[r#"POST /strict/sandboxes {"shm_bytes":1048576,"tmpfs":[{"target":"/t","size_bytes":1024}],
+        &[r#"POST /strict/sandboxes {"shm_bytes":1048576,
+            "tmpfs":[{"target":"/t","size_bytes":1024}],
               "ulimits":{"core":{"soft":0,"hard":-1}},"extra_hosts":{"db":"::1"},
               "mounts":[{"source":"/a","target":"/b","read_only":true}]}"#, EXEC], "")),
     ("run --name web -p 0:80 app", Does(&[CREATE, EXEC], "leads to port 80 of web")),

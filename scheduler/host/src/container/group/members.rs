@@ -144,8 +144,8 @@ impl ServicePlanner<'_> {
             }
             let (volume, subpath) = (&mount.volume, mount.subpath.as_deref().unwrap_or("."));
             missing.push(format!(
-                "it cannot mount {subpath:?} of the volume {volume} at {}: that path is missing, or \
-                 lies behind a symbolic link",
+                "it cannot mount {subpath:?} of the volume {volume} at {}: that path is missing, \
+                 or lies behind a symbolic link",
                 mount.target
             ));
         }

@@ -1,4 +1,4 @@
-"""`ops/test --guests`: tests the package on stock kernels. See docs/contributing.md."""
+"""`ops/test --guests`: tests the package on stock kernels. See CONTRIBUTING.md."""
 
 from __future__ import annotations
 

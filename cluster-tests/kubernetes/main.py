@@ -1,4 +1,4 @@
-"""Runs the steps on a new Kubernetes, and prints one line of JSON. See docs/contributing.md."""
+"""Runs the steps on a new Kubernetes, and prints one line of JSON. See CONTRIBUTING.md."""
 
 import json
 import signal

@@ -1,6 +1,7 @@
 //! Every kind of effect through the daemon: verdict and evidence of its turn, and its restore.
 //!
-//! The inspector's tests cover each operation on its own; docs/effects.md lists all effects and
+//! The inspector's tests cover each operation on its own.
+//! docs/reference/effects.md lists all effects and
 //! tests.
 
 use std::ffi::OsString;

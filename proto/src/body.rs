@@ -4,7 +4,7 @@
 //! nodes check the checksum and follow the links without being able to read the payload. The name
 //! is a keyed hash of plaintext and links, so the reading host trusts neither store nor disk.
 //!
-//! Layout: `docs/formats.md`. Why links are in clear and part of the name:
+//! Layout: `docs/reference/formats.md`. Why links are in clear and part of the name:
 //! `docs/design/54-chunk-bodies.md`.
 //!
 //! Invariant: within a domain, a name stands for one plaintext with one list of links.

@@ -1,7 +1,7 @@
 //! The history of a sandbox as a list of rows. Backups keep it in this form, and the store imports
 //! it so.
 //!
-//! Layout: `docs/formats.md`.
+//! Layout: `docs/reference/formats.md`.
 
 use crate::codec::{FormatError, Reader, Writer};
 use crate::ids::{ChunkName, TurnNo};

@@ -7,7 +7,7 @@
 //! - [`codec`], the byte codec of stored formats;
 //! - the stored formats: [`body`], [`recipe`], [`tree`], [`turn`], [`manifest`], [`sealed`], each
 //!   with a version byte, bounds checked before any allocation, and golden files in
-//!   `proto/tests/golden`; `docs/formats.md` describes them;
+//!   `proto/tests/golden`; `docs/reference/formats.md` describes them;
 //! - [`certificates`], [`cluster`], [`events`], [`hosts`] and [`wire`], the messages of the store,
 //!   defined in `proto/wire`, and [`placement`] and [`image_keys`], by which sandboxes fit hosts;
 //! - [`api`], the host daemon's HTTP API, and [`exec_output`], which joins its answers for one

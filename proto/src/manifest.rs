@@ -5,7 +5,7 @@
 //! one, and the requirements on a host that restores it. A manifest is complete by itself: `parent`
 //! is history only.
 //!
-//! Layout: `docs/formats.md`.
+//! Layout: `docs/reference/formats.md`.
 
 use crate::codec::{FormatError, Reader, Writer};
 use crate::ids::{CheckpointId, ChunkName, DomainId, Epoch, SandboxId, TreeId, TurnNo};

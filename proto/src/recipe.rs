@@ -5,7 +5,7 @@
 //! Segments carry full chunk names instead of indexes into a table: a long recipe is itself chunked
 //! by content, and its unchanged parts must keep their bytes.
 //!
-//! Layout: `docs/formats.md`.
+//! Layout: `docs/reference/formats.md`.
 
 use crate::body::MAX_CHUNK_LEN;
 use crate::codec::{FormatError, Linked, Reader, Writer};

@@ -3,7 +3,7 @@
 //! The domain and the id of its key are in clear, so that a host notices if its key is damaged.
 //! Turn records are sealed in their own way, see [`crate::turn`].
 //!
-//! Layout: `docs/formats.md`.
+//! Layout: `docs/reference/formats.md`.
 
 use crate::body::DomainKey;
 use crate::codec::{FormatError, Reader, Writer};

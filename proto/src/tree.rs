@@ -8,7 +8,7 @@
 //! Entry names are sorted, unique and never `.`, `..` or a path: a tree cannot name anything
 //! outside its root. Access times are not part of a tree.
 //!
-//! Layout: `docs/formats.md`.
+//! Layout: `docs/reference/formats.md`.
 
 use std::ops::Range;
 

@@ -5,7 +5,7 @@
 //!
 //! Hosts seal a record with the key of their domain. A store node reads only the [`TurnHeader`].
 //!
-//! Layout: `docs/formats.md`.
+//! Layout: `docs/reference/formats.md`.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -1,5 +1,5 @@
 //! Typed facts in a turn's record. They are stored as lines of the evidence, which every release
-//! can read: see `docs/formats.md`.
+//! can read: see `docs/reference/formats.md`.
 
 use serde::{Deserialize, Serialize};
 

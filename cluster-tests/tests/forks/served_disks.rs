@@ -37,7 +37,7 @@ while not os.path.exists("/root/stop"):
 open("/root/sums", "w").write(hashlib.sha256(model).hexdigest() + "  a\n")
 "#;
 
-/// The base of a disk, as `docs/formats.md` describes it.
+/// The base of a disk, as `docs/reference/formats.md` describes it.
 struct Base {
     file: File,
     contents: std::ops::Range<u64>,

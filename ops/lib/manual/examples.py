@@ -1,4 +1,4 @@
-"""The commands of a chapter and the output that it shows. docs/contributing.md has the rules."""
+"""The commands of a chapter and the output that it shows. CONTRIBUTING.md has the rules."""
 
 import re
 from collections.abc import Iterator

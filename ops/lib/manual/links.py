@@ -12,7 +12,7 @@ LINK = re.compile(r"\]\(([^)\s]+)\)|^\[[^]]+\]: +(\S+)", re.MULTILINE)
 # A page's name from the repository's root, as comments, help texts and scripts write it.
 MENTION = re.compile(
     r"(?<![\w/.-])(?:/usr/share/doc/tidepool/)?"
-    r"((?:docs/[\w/.-]+|README|ARCHITECTURE|CHANGELOG)\.md(?:#[\w-]+)?)"
+    r"((?:docs/[\w/.-]+|README|ARCHITECTURE|CHANGELOG|CONTRIBUTING)\.md(?:#[\w-]+)?)"
 )
 SOURCE_PATH = re.compile(r"`((?:cluster-tests|inspector|ops|proto|scheduler|store)/[\w/.-]+)`")
 

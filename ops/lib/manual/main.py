@@ -81,7 +81,7 @@ def run_api_reference(binaries: Path, *options: str) -> list[str]:
 def find_wrong_examples(helps: dict[str, Help]) -> Iterator[str]:
     for file in list_files():
         # The other pages have diagrams and key contexts that begin like commands.
-        if file.endswith(".md") and file not in ("ARCHITECTURE.md", "docs/formats.md"):
+        if file.endswith(".md") and file not in ("ARCHITECTURE.md", "docs/reference/formats.md"):
             for fault in find_wrong_usage(Page((ROOT / file).read_text()), helps):
                 yield f"{file}: {fault}"
 

@@ -6,7 +6,8 @@
 //! - `history`, `chunk_upload`: records on their way from the store, and chunks on theirs into it
 //! - `pack_writer`, `pack_reader`, `walk`: chunks on their way into packs and out of them
 //! - `repository`, `lock`: the objects of a location, and the right to change them
-//! - `snapshot`, `index`, [`key_file`], `sealing`: the stored formats, see `docs/formats.md`
+//! - `snapshot`, `index`, [`key_file`], `sealing`: the stored formats, see
+//!   `docs/reference/formats.md`
 //! - `bucket`, `s3`, `location`: requests to a directory or to S3
 //! - `error`
 //!

@@ -1,7 +1,8 @@
 //! The base of served disks: a sparse file with the disk as it was computed, whose contents arrive
 //! in *pieces*. The daemon fills it, and disk servers read it.
 //!
-//! It describes itself, so a later daemon goes on without the tree. Layout: `docs/formats.md`.
+//! It describes itself, so a later daemon goes on without the tree.
+//! Layout: `docs/reference/formats.md`.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::File;

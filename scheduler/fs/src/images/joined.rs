@@ -1,5 +1,5 @@
 //! Several trees as the directories of one. The images of a group are joined so, and so are its
-//! process images. Layout: `docs/formats.md`.
+//! process images. Layout: `docs/reference/formats.md`.
 
 use std::collections::BTreeMap;
 

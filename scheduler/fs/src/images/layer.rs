@@ -1,7 +1,7 @@
 //! Stores a pulled layer as a tree of chunks, and loads its entries again for `stack`.
 //!
 //! The tree lists the entries in the order of the tar, so it depends on no other layer. Its files
-//! have the chunks that they have in an image. Layout: `docs/formats.md`.
+//! have the chunks that they have in an image. Layout: `docs/reference/formats.md`.
 
 use std::io::Read;
 

@@ -162,7 +162,7 @@ mod tests {
         let mut page = format!(
             "<!-- Generated from scheduler/host/src/backend/abilities.rs by its test. -->\n\
              # Abilities\n\n\
-             This table says what a plain container, a [group](../groups.md) and a \
+             This table says what a plain container, a [group](../compose.md) and a \
              [microVM](../microvms.md) can do.\n\
              A refused request changes nothing. An option without effect is accepted, with a \
              warning.\n\n\

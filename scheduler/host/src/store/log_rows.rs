@@ -1,5 +1,5 @@
 //! The saved part of a sandbox's log: a ring of sealed rows. `sandbox/log_keeper.rs` writes it, and
-//! `operations/logs/` reads it. Layout: `docs/formats.md`.
+//! `operations/logs/` reads it. Layout: `docs/reference/formats.md`.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -1,4 +1,5 @@
-//! Sealed rows in the store: secrets, ledgers, transactions, teams. Layout: `docs/formats.md`.
+//! Sealed rows in the store: secrets, ledgers, transactions, teams.
+//! Layout: `docs/reference/formats.md`.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! The files and messages between a page server and the daemon.
 //!
 //! A server outlives its daemon, so the next release has to understand them: see
-//! `docs/formats.md`.
+//! `docs/reference/formats.md`.
 
 use super::ranges::Run;
 use serde::de::DeserializeOwned;

@@ -2,7 +2,7 @@
 """Measures checkpoints, restores and forks beside plain runc. Needs root.
 
 Each figure is the median of rounds that alternate between Tidepool and its baseline. Between
-dumps, 5 % of the heap is written. docs/benchmarks.md has the method.
+dumps, 5 % of the heap is written. docs/benchmarks.md has the results.
 
 parts:
   small      dumps and restores of a process with 1 MiB
@@ -20,6 +20,64 @@ parts:
   workspace  rollback, fork, restore and a row's update with 1 GB of files, beside a hundredth
   group      a fork of three services beside their start; a clean turn beside that of one;
              a new sandbox with a volume of 1 GB, beside one of 10 MB
+
+method:
+  - The workload is a static C server with a heap of random bytes. In a small sandbox, the heap
+    has 1 MiB. Between two dumps, the server rewrites 5 % of its pages, scattered over the heap.
+    It checks its heap after each restore and fork, and a wrong page fails the run.
+  - runc has its default configuration. `runc checkpoint --leave-running` writes to the same disk
+    without a sync, and `runc restore` reads from the page cache. Both commands are timed until
+    runc returns.
+  - Tidepool runs with its defaults, on one host with its own store, unless the part says
+    otherwise. The frozen time is the daemon's own figure, `frozen_us`. A client on the daemon's
+    socket measures all other times.
+  - A series consists of sandboxes with the same image and limits, created 0.4 s apart. Each
+    sandbox after the first finds a container that the host has prepared in advance.
+  - A restore follows the removal of the sandbox from its host.
+  - The read of all memory has a new heap in each round, so every page comes from the store.
+  - The fork of a running sandbox includes a dump, because the parent has rewritten 5 % of its
+    heap since its last turn.
+  - Each of the 32 forks writes 1 MB. Their memory is the growth of the machine's anonymous,
+    shared and unreclaimable kernel memory since before the parent started, minus the parent's own
+    memory. Files that the forks map count too, but the rest of the page cache does not.
+  - The image of 1 GB is a Debian root file system, filled up with files of 1 to 256 KiB. Each
+    round starts a new host beside a separate store. `tar x` reads an uncompressed archive from
+    the page cache, and does not sync.
+
+method of `workspace`:
+  - The hosts use a separate store of one node, so the daemon's memory includes neither the store
+    nor helper processes. The two workspaces alternate for 15 rounds. Forks, the work and the
+    restore on a new host have 3 rounds. No process lives between turns.
+  - A rollback, a fork and a restore are timed until `cat` has printed a file, whose content is
+    checked. Each starts from a checkpoint that its host has not restored before.
+  - A new host starts for each round of the restore on such a host. That host has the image before
+    the clock starts.
+  - A row is updated by `sqlite3`, and the update is timed until the commit of its turn.
+  - The work is `git status`, a build of 41 C files, and tests that read a twenty-fifth of the
+    dependencies and 1,000 scattered rows. It runs in a new fork with an empty page cache. As the
+    baseline, it runs in the parent with a full page cache.
+  - The work after another fork begins when that fork and its disk are gone. The host keeps its
+    cache of chunks, and the store has the read list.
+
+method of `delay`:
+  - Each round starts one new host without the delay, and one with it. The nodes have no delay
+    among themselves. The relay drops nothing, and passes packets of up to 9,000 bytes. A wait
+    that overlaps with other work counts only in part.
+  - The restore is that of a stopped server with a heap of 1 MiB, on a host that has its image.
+    The request has an idempotency key, and is timed until its response.
+  - The first command imports `asyncio`, `json` and `sqlite3`, and is timed until its commit.
+    Another host that lacked the image has run it before. The fetch of its files begins during the
+    creation of the sandbox.
+  - The turn has an idempotency key, and runs five times on each host.
+  - On a busy machine, a larger `--delay-ms` gives steadier figures.
+  - With `--logs` and `RUST_LOG=tidepool_store_client=trace,tidepool_host::store=trace`, a host
+    logs its requests to the store.
+
+method of `ready`:
+  - Each round forks a new checkpoint of the server four times, and rolls back four times to
+    another new checkpoint. Before the second to fourth start, the benchmark requests a ready
+    instance. Each start is timed until the first output of a command. Each start also waits until
+    the host has deleted the files of the last instance.
 """
 
 import argparse

@@ -1,6 +1,6 @@
 """Measures a cluster with hundreds of sandboxes, on real daemons. Needs root.
 
-docs/benchmarks.md has the method.
+docs/benchmarks.md has the results.
 
 parts:
   starts   three hosts fill with sandboxes: the CPU time of a start, starts and turns a second
@@ -14,6 +14,44 @@ parts:
   episodes worker processes run episodes through the Python client, under five kinds of faults
   notice   a spot host gets a notice of 30 s while commands run in its sandboxes
   churn    every host and every store node is replaced while episodes run
+
+method:
+  - 16 requests are under way at a time.
+  - `starts`: Three hosts get 480 sandboxes, and then each sandbox writes a file. The CPU time of
+    the hosts' daemons is measured during the 40 starts up to 60 sandboxes, and during the 40
+    starts up to 480. That time includes the daemons' periodic work. The time of runc is reported
+    apart.
+  - `failover`: After `starts`, one of the three hosts dies with its processes. All its sandboxes
+    are asked for their file at once.
+  - `storm`: The same with 24 hosts, of which 8 die. Each new epoch of any sandbox counts as a
+    restore. The time until the last response is divided by that of `failover`.
+  - `memory`: 24 creations ask one of three hosts with 512 MiB each, and each sandbox starts a
+    process. The memory of the fullest host is divided by the mean. Then the processes grow to 80
+    % of the cluster's memory, those on the asked host twice as much as the others. A process
+    counts as killed unless it reaches its size and responds.
+  - `bursts`: There are ten bursts as in `memory`. Five of them begin up to 2 s after the leader
+    of the store's meta group has stopped.
+  - `network`: One host without spare containers starts and removes 40 sandboxes with and without
+    a network, five times, among 60 and among 480 sandboxes. The median difference in the CPU time
+    of the daemon and its programs counts.
+  - `cost`: 40 episodes run among 40 sandboxes. Each is a creation with a network, ten commands
+    and a removal. They alternate five times with release 0.5, and both builds are debug builds.
+  - `notice`: A spot host has 40 sandboxes of 50 MiB, each with a running command. The host gets a
+    notice, and dies 30 s later.
+  - `churn`: Episodes run while a lasting host, three store nodes and two spot hosts are replaced,
+    three of them without notice. If the cluster has not mended itself after five minutes, the
+    benchmark acts as an operator.
+  - `rewards`: A script solves 300 episodes, 24 at a time. Each episode has four steps, and its
+    grade depends on a file and on the memory of a process. Every 20 s, the oldest of three hosts
+    dies and a new host starts. Each episode also runs in a container of plain runc, which dies
+    with the host on which the episode began and is not run again.
+  - `episodes`: 12 forked workers share one Python client, and solve 1,000 such episodes, with a
+    time limit of 10 s for each step and a time to live of 30 s. With `--ray`, the workers are
+    those of Ray. Every 20 s, one of three hosts dies, hangs or is cut off for 8 s, or three
+    sandboxes outgrow its 512 MiB, or each store node stops in turn for 2.5 s. An episode is
+    touched if it ran during a fault on the host where it began, or during a stop of the store
+    nodes. An exception counts as a wrong reward.
+  - In `storm`, 16 surviving daemons share the cores that serve 2 daemons in `failover`.
 """
 
 import argparse

@@ -18,8 +18,8 @@ from usage import split_commands
 FIRST_HOST = "host-1"
 ADDRESSES = {f"host-{number}": f"10.0.0.{number}" for number in range(1, 7)}
 ADDRESSES |= {f"store-{number}": f"10.0.1.{number}" for number in range(1, 4)}
-# These chapters show how to import the image that all others find.
-IMPORTING = ["README.md", "docs/first-steps.md"]
+# These pages run first, and import the image that all others find.
+IMPORTING = ["README.md"]
 # These chapters run last. Each goes on with the cluster that the one before has left.
 CLUSTERED = ["docs/cluster.md", "docs/growth.md", "docs/disaster.md"]
 # Words that the reader replaces with a part of an earlier command's output.

@@ -1,7 +1,8 @@
 //! The host's disk: what sandboxes are charged for, and what happens when other software fills it.
 
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::io::Write;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use rustix::fs::{FallocateFlags, fallocate, syncfs};
@@ -13,14 +14,34 @@ use super::{create_with, run};
 /// Takes the last block of the host's disk, and returns the directory that holds the space.
 fn fill_disk(host: &TestHost) -> PathBuf {
     let dir = host.state().join("fillers");
-    fs::create_dir(&dir).expect("a directory");
+    fs::create_dir_all(&dir).expect("a directory");
     for step in [32 << 20, 1 << 20, 4096] {
-        let (file, mut len) = (File::create(dir.join(step.to_string())).unwrap(), 0);
+        let path = dir.join(step.to_string());
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .open(path)
+            .unwrap();
+        let mut len = file.metadata().unwrap().len();
         while fallocate(&file, FallocateFlags::empty(), len, step).is_ok() {
             len += step;
         }
     }
     dir
+}
+
+/// Fills the host's disk until the disk that holds `dir` has lost a write. Earlier writes may be
+/// safe already, since any program can sync the machine, and the daemon may free space meanwhile.
+fn lose_writes(host: &TestHost, dir: &Path) -> PathBuf {
+    // A descriptor hears of each later error, also of an error that the daemon has seen first.
+    let mut file = tempfile::tempfile_in(dir).expect("it is mounted");
+    let mut fillers = PathBuf::new();
+    wait_until("the host is full", || {
+        fillers = fill_disk(host);
+        let _ = file.write_all(&vec![1; 1 << 20]);
+        syncfs(&file).is_err()
+    });
+    fillers
 }
 
 /// Does at once what the kernel does within half a minute.
@@ -42,8 +63,7 @@ fn sandbox_whose_disk_has_lost_writes_is_restored_once_the_host_has_space() {
     let sum = "md5sum < /root/notes";
     let expected = run(&host, "files", &format!("seq 200000 >/root/notes; {sum}"));
 
-    let fillers = fill_disk(&host);
-    write_back(&host, &files).expect_err("the host is full");
+    let fillers = lose_writes(&host, &host.upper_dir(&files));
     wait_until("a restore has failed", || {
         host.log().contains("cannot restore a sandbox")
     });
@@ -59,6 +79,10 @@ fn sandbox_whose_disk_has_lost_writes_is_restored_once_the_host_has_space() {
     run(&host, "tables", "cd /root; mkdir $(seq 500)");
     host.stop();
     let fillers = fill_disk(&host);
+    // A sync of the machine may have saved the directories above.
+    for number in 0..500 {
+        let _ = fs::create_dir(host.upper_dir(&tables).join(format!("late-{number}")));
+    }
     let _ = write_back(&host, &tables);
     fs::remove_dir_all(fillers).expect("removed");
     host.start();
@@ -80,8 +104,8 @@ fn build_whose_disk_has_lost_writes_fails() {
         signals.find(|signal| signal.exists())
     };
     wait_until("the command waits", || find_signal().is_some());
-    let (signal, fillers) = (find_signal().unwrap(), fill_disk(&host));
-    syncfs(File::open(&signal).unwrap()).expect_err("the host is full");
+    let signal = find_signal().unwrap();
+    let fillers = lose_writes(&host, signal.parent().unwrap());
     fs::remove_dir_all(fillers).expect("removed");
     fs::write(signal, "go").expect("written");
     let built = CommandOutput::wait_for(build.expect("the command line runs"));

@@ -93,6 +93,9 @@ def test_commands_and_files_keep_to_their_limits_and_keys(member, box, url):
         assert page["text"] + rest["text"] == numbers[: 96 << 10]
         tools.call("write_file", sandbox=box, path="/bytes", content="/wA=", is_base64=True)
         assert tools.call("read_file", sandbox=box, path="/bytes") == {"base64": "/wA="}
+        before = int(run("ln -s n /link")["checkpoint"][1:])
+        edited = tools.call("edit_file", sandbox=box, path="/link", old_text="x", new_text="four")
+        assert edited["bytes"] == 5 and int(edited["checkpoint"][1:]) > before
         assert run("sleep 1000", timeout_s=1)["exit_code"] == 124
         with refused("No such file"):
             tools.call("read_file", sandbox=box, path="/absent")

@@ -10,6 +10,7 @@ import struct
 import subprocess
 import termios
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 from conftest import operate
 from launcher import wait_until
@@ -85,6 +86,8 @@ def test_sftp_changes_files_with_the_rights_of_its_user(member, box):
         ln dir/new dir/hard
         chmod 4711 dir/new
         chgrp 8 dir/new
+        chgrp -h 9 dir/soft
+        cp part dir/copy
         rm gone
         df
         ls -l dir
@@ -92,6 +95,11 @@ def test_sftp_changes_files_with_the_rights_of_its_user(member, box):
     listed = member.run(f"sftp -b - {box}.tidepool", script.encode())
     rows = {words[-1]: words[:5] for words in map(str.split, listed.splitlines())}
     assert rows["hard"] == ["-rwx--x--x", "2", "root", "mail", "10"], listed
+    assert rows["soft"][3] == "news", listed
+    member.run(f"scp whole '{box}.tidepool:~bin/by-name'")
+    member.run(f"scp -r '{box}.tidepool:~/../tmp/dir' .")
+    assert member.execute(box, "cat /bin/by-name") == "0123456789"
+    assert (member.directory / "dir/copy").read_text() == "0123456789"
     assert (member.directory / "part").read_text() == "0123456789"
     assert member.execute(box, "ls /tmp; readlink /tmp/dir/soft") == "dir\npart\nnew\n"
     for line, cause in [("put whole /etc", "Permission denied"), ("get /absent", "not found")]:
@@ -105,9 +113,11 @@ def test_file_that_sftp_has_confirmed_outlives_a_restore_within_the_session(memb
     sftp.type("put note\n!echo con''firmed")
     sftp.expect("confirmed")
     member.ask(f"restore {box} --force")
-    sftp.expect("tidepool: error:")
     assert member.execute(box, "cat /root/note") == "kept"
     wait_until("the restored server ends", lambda: member.ask(f"command list {box}") == [])
+    sftp.type("get note back\nbye")
+    assert sftp.process.wait() == 0 and (member.directory / "back").read_text() == "kept"
+    assert "(change by scp or SFTP)" in member.run(f"tidepool turn list {box}")
 
 
 def test_ports_are_forwarded_in_both_directions(member, box, start, tmp_path):
@@ -203,13 +213,29 @@ def test_master_ends_with_its_sandbox(member, box, start):
     master.wait()
 
 
-def test_terminal_and_remote_port_hold_up_no_move(member, box, open_terminal):
+def test_move_names_a_command_with_input_and_waits_for_no_idle_session(
+    member, box, start, open_terminal
+):
+    sftp = Terminal(start(f"sftp -b - {box}.tidepool", stderr=subprocess.STDOUT))
+    sftp.type("mkdir /made\ncd /made\n!echo con''firmed")
+    sftp.expect("confirmed")
+    wait_until("the idle server ends", lambda: member.ask(f"command list {box}") == [])
+    reader = Terminal(start(f"ssh {box}.tidepool 'echo reading; cat'"))
+    reader.expect("reading")
     terminal = open_terminal(f"-R 0.0.0.0:9090:localhost:1 {box}.tidepool")
     terminal.type("kept=6; echo set $kept")
     terminal.expect("set 6")
     here = member.ask(f"sandbox show {box}")["host"]
     other = next(host["name"] for host in operate("host list") if host["name"] != here)
-    assert operate(f"sandbox move lab~{box} {other}")
+    assert "echo reading; cat" in str(operate(f"host drain {here} --dry-run")["warnings"])
+    with ThreadPoolExecutor() as pool, reader.keys:
+        moved = pool.submit(operate, f"sandbox move lab~{box} {other}")
+        show = f"tidepool sandbox show {box}"
+        wait_until("the move names the command", lambda: "echo reading; cat" in member.run(show))
+    assert moved.result() and reader.process.wait() == 0
+    assert member.ask(f"sandbox show {box}")["host"] == other
+    sftp.type("mkdir later\nbye")
+    assert sftp.process.wait() == 0 and member.execute(box, "ls /made") == "later\n"
     terminal.expect("the session goes on")
-    terminal.type("until : </dev/tcp/127.0.0.1/9090; do sleep 0.1; done; echo $((kept * 7))")
+    terminal.type("until : </dev/tcp/::1/9090; do sleep 0.1; done; echo $((kept * 7))")
     terminal.expect("42")

@@ -44,6 +44,8 @@ def test_e2b_network_with_secrets_updates_and_private_ports(url, client, outside
     echoed = expect(box, ("ask('/echo')", "200"), (forbidden, "403")).text
     assert outside.requests[0].headers["x-key"] == "second value"
     assert "plain value" in echoed and "second value" not in echoed
+    plain = expect(box, ("ask('http://api.good.test/echo')", "200"))
+    assert "plain value" not in plain.text and "without the headers" in str(plain.egress)
     assert sandbox.get_info().network["allow_out"] == ["*.good.test"]
 
     with pytest.raises(Exception, match="needs 0.0.0.0/0"):

@@ -110,6 +110,30 @@ fn git_turns_the_files_of_one_checkpoint_into_those_of_another() {
     check_limits(&host);
 }
 
+#[test]
+fn patch_of_a_fork_has_its_users_edits_but_not_its_new_identity() {
+    let host = SharedHost::borrow();
+    let list_changed = |sandbox: &str, script: &str| {
+        host.cli(["exec", sandbox, "--", "sh", "-c", script]).json();
+        let patch = host
+            .cli(["checkpoint", "diff", sandbox, "@1", "--patch"])
+            .json();
+        let lines = patch["text"].as_str().unwrap().lines();
+        Vec::from_iter(lines.filter_map(|line| Some(line.strip_prefix("+++ b")?.to_owned())))
+    };
+    host.create("parent");
+    assert_eq!(
+        list_changed("parent", "printf '%032d\\n' 1 >/etc/machine-id"),
+        ["/etc/machine-id"]
+    );
+    host.cli(["fork", "parent", "child"]).json();
+    assert_eq!(list_changed("child", "echo 1 >/work"), ["/work"]);
+    assert_eq!(
+        list_changed("child", "echo ::1 db >>/etc/hosts"),
+        ["/etc/hosts", "/work"]
+    );
+}
+
 fn check_limits(host: &TestHost) {
     use LeftOutReason::{Binary, EmptyDirectory, PatchFull, RefusedName, Special, TooLarge};
     let query = PatchQuery {

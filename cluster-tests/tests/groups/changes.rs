@@ -28,7 +28,11 @@ fn merge_reaches_each_service_and_volume_and_keeps_identities_and_connections() 
     run_in(&host, "f/app", "echo app >/root/new; rm /etc/issue");
     let edits = "echo db >/root/new; mkdir /data/d; echo v >/data/d/v; chown 7:8 /data/d/v";
     run_in(&host, "f/db", &format!("{edits}; echo 2 >/etc/machine-id"));
-    run_in(&host, "g/db", "echo ours >/data/ours");
+    // The record of a turn has room for 4 KiB of this command, with the name of its service.
+    let comment = "x".repeat(5000);
+    run_in(&host, "g/db", &format!("echo ours >/data/ours #{comment}"));
+    let turns = host.cli(["turn", "list", "g"]).json().to_string();
+    assert!(turns.contains(&format!("{}…", &comment[..2000])), "{turns}");
     run(&host, "checkpoint merge f --into g");
     for count in ["1", "2"] {
         let script =

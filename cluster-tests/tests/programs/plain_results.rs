@@ -160,6 +160,14 @@ fn settings_are_plain_and_a_restore_keeps_times_and_names_its_risks() {
     ] {
         assert!(warning.contains(part), "{warning}");
     }
+    let warns_of_draws = |line: &str| {
+        let restored = host.cli(line.split(' ')).json();
+        let warning = restored["sandbox"]["programs_at_risk"].to_string();
+        warning.contains("same random")
+    };
+    host.cli(["sandbox", "rm", "a"]).json();
+    assert!(!warns_of_draws("restore a"));
+    assert!(warns_of_draws("restore a --force"));
 }
 
 #[test]

@@ -3,6 +3,16 @@
 const HEAD_BYTES: usize = 8 << 10;
 const TAIL_BYTES: usize = 16 << 10;
 
+/// Counts the first bytes that fit into `limit`. A control character counts as its escape in JSON.
+pub(crate) fn count_fitting<'a>(bytes: impl Iterator<Item = &'a u8>, limit: usize) -> usize {
+    let fitting = bytes.scan(limit, |left, byte| {
+        let is_escaped = *byte < b' ' && !byte.is_ascii_whitespace();
+        *left = left.checked_sub(if is_escaped { r"\u0000".len() } else { 1 })?;
+        Some(())
+    });
+    fitting.count()
+}
+
 #[derive(Default)]
 pub(crate) struct Excerpt {
     head: Vec<u8>,
@@ -13,10 +23,13 @@ pub(crate) struct Excerpt {
 
 impl Excerpt {
     pub(crate) fn push(&mut self, bytes: &[u8]) {
-        let (first, rest) = bytes.split_at(bytes.len().min(HEAD_BYTES - self.head.len()));
-        self.head.extend_from_slice(first);
-        self.tail.extend_from_slice(rest);
-        let excess = self.tail.len().saturating_sub(TAIL_BYTES);
+        self.tail.extend_from_slice(bytes);
+        if self.left_out == 0 {
+            let fitting = count_fitting(self.head.iter().chain(&self.tail), HEAD_BYTES);
+            let moved = fitting - self.head.len();
+            self.head.extend(self.tail.drain(..moved));
+        }
+        let excess = self.tail.len() - count_fitting(self.tail.iter().rev(), TAIL_BYTES);
         self.tail.drain(..excess);
         self.left_out += excess;
     }
@@ -45,6 +58,16 @@ impl Excerpt {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn control_characters_count_with_their_escapes() {
+        let mut excerpt = Excerpt::default();
+        excerpt.push(&[0; 10_000]);
+        excerpt.push(b"end");
+        let json = serde_json::to_string(&excerpt.to_text()).unwrap();
+        assert!(json.len() < HEAD_BYTES + TAIL_BYTES + 50, "{}", json.len());
+        assert!(json.contains("[... 5905 bytes left out ...]") && json.ends_with("end\""));
+    }
 
     #[test]
     fn output_is_whole_up_to_the_limit_and_names_its_gap_beyond() {

@@ -95,8 +95,8 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "A draining host keeps sandboxes that no other host fits."
-          description: "Add a host, or evacuate the draining one."
+          summary: "A draining host keeps sandboxes that no other host fits, or that run a command with input."
+          description: "Add a host, end the command, or evacuate the draining host."
       - alert: TidepoolTurnsUnprotected
         expr: max by (job) (tidepool_conditions{kind="turns_unprotected"}) > 0
         for: 1m

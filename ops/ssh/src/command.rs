@@ -78,6 +78,17 @@ impl Command {
         })
     }
 
+    /// Like [`Self::next_event`], but fails if the host has skipped or repeated output.
+    pub(crate) async fn next_event_without_gap(&mut self) -> Result<CommandEvent> {
+        let expected = self.positions;
+        match self.next_event().await? {
+            CommandEvent::Output { stream, offset, .. } if offset != expected[stream as usize] => {
+                Err(fail("a part of the command's output is lost"))
+            }
+            event => Ok(event),
+        }
+    }
+
     pub(crate) async fn wait_for_end(mut self) -> Result<ExitStatus> {
         loop {
             if let CommandEvent::Ended(status) = self.next_event().await? {

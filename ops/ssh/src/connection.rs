@@ -17,7 +17,8 @@ use crate::channel::ClientChannel;
 use crate::flow::Flow;
 use crate::login::{Destination, Login};
 use crate::ports::{Listener, check_address, forward_inward};
-use crate::session::{SFTP, serve_session};
+use crate::session::serve_session;
+use crate::sftp::SFTP;
 
 /// The input that a client may send without waiting. The way to it is only a pipe.
 const WINDOW_BYTES: u32 = 512 << 10;

@@ -5,9 +5,9 @@
 //! Layers, from top to bottom; imports go down:
 //! - `connection`: the SSH connection, and a task for each of its channels
 //! - `session`: shells, commands and SFTP; `ports`: forwarded ports
-//! - `terminal`: a terminal that goes on after a restore
+//! - `terminal`: a terminal that goes on after a restore; `sftp`: an SFTP session
 //! - `relay`: input and output between a channel and a command
-//! - `sftp`: the checkpoints of an SFTP session
+//! - `sftp_traffic`: the packets of an SFTP session
 //! - `channel`: the client's side of a channel; `command`: a command in the sandbox
 //! - `login`: the sandbox, the user and the shell of a connection; `flow`: its flow control
 
@@ -20,6 +20,7 @@ mod ports;
 mod relay;
 mod session;
 mod sftp;
+mod sftp_traffic;
 mod terminal;
 
 pub use connection::{SshError, serve};

@@ -1,22 +1,21 @@
-//! A session channel: a shell, a command or SFTP. Each is one command in the sandbox, whose exit
+//! A session channel: a shell, a command or SFTP. Each is a command in the sandbox, whose exit
 //! code reaches the client once its turn is committed.
 
 use std::sync::Arc;
 
 use russh::ChannelMsg;
 use tidepool_host_client::generate_key;
-use tidepool_proto::api::{ExecRequest, OutputStream, Resize};
+use tidepool_proto::api::{ExecRequest, Resize};
 use tidepool_proto::turn::ExitStatus;
 
 use crate::channel::{ClientChannel, Output};
-use crate::command::{Command, CommandEvent, explain_old_tool, hang_up};
+use crate::command::{Command, CommandEvent, hang_up};
 use crate::login::Login;
 use crate::relay::{build_size, pass_input, pass_requests};
-use crate::sftp::CommitGate;
+use crate::sftp::{self, SFTP};
 use crate::terminal::Terminal;
 use crate::{Result, fail};
 
-pub(crate) const SFTP: &str = "sftp";
 /// Init and the host know a command without a terminal by this start of its key.
 const PIPED_PREFIX: &str = "ssh-piped-";
 /// The exit code of `ssh` for a failure of its own.
@@ -101,7 +100,7 @@ fn build_request(login: &Login, setup: &SessionSetup) -> Result<ExecRequest> {
 
 /// Returns the exit code. A failure is shown to the client.
 async fn run_program(login: &Login, setup: SessionSetup, channel: &mut ClientChannel) -> u8 {
-    let request = match build_request(login, &setup) {
+    let mut request = match build_request(login, &setup) {
         Ok(request) => request,
         Err(e) => {
             channel.output.tell(&format!("error: {e}")).await;
@@ -113,9 +112,10 @@ async fn run_program(login: &Login, setup: SessionSetup, channel: &mut ClientCha
         Terminal::new(login, &request, channel, is_shell)
             .run()
             .await
+    } else if matches!(setup.program, Program::Sftp) {
+        sftp::run_session(login, &mut request, channel).await
     } else {
-        let is_sftp = matches!(setup.program, Program::Sftp);
-        run_on_pipes(login, &request, channel, is_sftp).await
+        run_on_pipes(login, &request, channel).await
     };
     match ended {
         Ok(status) => status.shell_code(),
@@ -132,49 +132,21 @@ async fn run_on_pipes(
     login: &Login,
     request: &ExecRequest,
     channel: &mut ClientChannel,
-    is_sftp: bool,
 ) -> Result<ExitStatus> {
     let command = Command::start(login, request).await?;
-    let gate = if is_sftp {
-        Some(CommitGate::new(login).await?)
-    } else {
-        None
-    };
     let mut size = None;
-    let status = tokio::select! {
-        ended = pass_output(login, command, &channel.output, gate) => ended?,
-        error = pass_input(login, request, &mut channel.input) => return Err(error),
+    tokio::select! {
+        ended = pass_output(command, &channel.output) => ended,
+        error = pass_input(login, request, &mut channel.input) => Err(error),
         never = pass_requests(login, request, &mut channel.requests, &mut size) => match never {},
-    };
-    match explain_old_tool(status) {
-        Some(why) if is_sftp => Err(fail(why)),
-        _ => Ok(status),
     }
 }
 
-async fn pass_output(
-    login: &Login,
-    mut command: Command,
-    to: &Output,
-    mut gate: Option<CommitGate>,
-) -> Result<ExitStatus> {
-    let mut passed = [0; 2];
+async fn pass_output(mut command: Command, to: &Output) -> Result<ExitStatus> {
     loop {
-        let (stream, offset, mut data) = match command.next_event().await? {
+        match command.next_event_without_gap().await? {
             CommandEvent::Ended(status) => return Ok(status),
-            CommandEvent::Output {
-                stream,
-                offset,
-                data,
-            } => (stream, offset, data),
-        };
-        if offset != passed[stream as usize] {
-            return Err(fail("a part of the command's output is lost"));
+            CommandEvent::Output { stream, data, .. } => to.send(stream, data).await?,
         }
-        passed[stream as usize] += data.len() as u64;
-        if let (Some(gate), OutputStream::Stdout) = (&mut gate, stream) {
-            data = gate.pass(login, &data).await?;
-        }
-        to.send(stream, data).await?;
     }
 }

@@ -1,108 +1,158 @@
-//! Holds back the replies of SFTP that confirm a change, until a checkpoint has the change. The
-//! server in the sandbox, `scheduler/init/src/ssh/sftp.rs`, marks them with an empty packet.
+//! An SFTP session. Its server in the sandbox runs only while the client uses it, and a reply that
+//! confirms a change waits for a checkpoint. See `docs/design/99-ssh-and-mcp.md`.
 
+use std::convert::Infallible;
+use std::future::pending;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
 use tidepool_host_client::calls;
 use tidepool_proto::Epoch;
-use tidepool_proto::api::ExecRequest;
+use tidepool_proto::api::{ExecRequest, OutputStream};
+use tidepool_proto::turn::ExitStatus;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use crate::command::Command;
+use crate::channel::{ClientChannel, Input, Output};
+use crate::command::{Command, CommandEvent, explain_old_tool, hang_up};
 use crate::login::Login;
+use crate::relay::pass_input;
+use crate::sftp_traffic::{PacketReader, Traffic, is_mark};
 use crate::{Result, fail};
 
-pub(crate) struct CommitGate {
-    /// That of the instance in which the server runs.
-    epoch: Epoch,
-    marks: MarkFilter,
-}
+pub(crate) const SFTP: &str = "sftp";
+/// An idle server ends after this time. Each end is a turn, so the time spans a burst of requests.
+const IDLE_TIME: Duration = Duration::from_secs(5);
+const SUCCESS: ExitStatus = ExitStatus::Code(0);
 
-impl CommitGate {
-    /// Call it after the server's start, and before its first request.
-    pub(crate) async fn new(login: &Login) -> Result<Self> {
-        Ok(Self {
-            epoch: read_epoch(login).await?,
-            marks: MarkFilter::default(),
-        })
-    }
-
-    /// Takes output of the server, and returns it without marks once the client may see it.
-    pub(crate) async fn pass(&mut self, login: &Login, output: &[u8]) -> Result<Vec<u8>> {
-        let (replies, has_mark) = self.marks.remove_marks(output);
-        if has_mark {
-            // Unlike a checkpoint, a command commits the files even if a process cannot be dumped.
-            let request = ExecRequest {
-                stdin: false,
-                cwd: Some("/".into()),
-                ..login.build_tool_request(&["stat", "/"])
-            };
-            Command::start(login, &request)
-                .await?
-                .wait_for_end()
-                .await?;
-            if read_epoch(login).await? != self.epoch {
-                return Err(fail("the sandbox was restored during the transfer"));
-            }
+/// Serves a client until its input ends. `request` is always that of the newest server.
+pub(crate) async fn run_session(
+    login: &Login,
+    request: &mut ExecRequest,
+    channel: &mut ClientChannel,
+) -> Result<ExitStatus> {
+    while let Some(Input::Data(first)) = channel.input.recv().await {
+        *request = login.build_tool_request(&[SFTP]);
+        let server = Server {
+            login,
+            request,
+            traffic: Mutex::default(),
+        };
+        let mut has_input_ended = false;
+        let ended = server.run(first, channel, &mut has_input_ended).await;
+        let is_idle = server.traffic.lock().is_idle();
+        match ended {
+            Ok(SUCCESS) if is_idle => {}
+            Ok(status) => return explain_old_tool(status).map_or(Ok(status), |why| Err(fail(why))),
+            // Not after a rollback, which may take back the earlier files of a transfer.
+            Err(e) if is_idle && e.may_pass() => hang_up(login, request).await,
+            Err(e) => return Err(e),
         }
-        Ok(replies)
+        if has_input_ended {
+            break;
+        }
     }
+    Ok(SUCCESS)
 }
 
-async fn read_epoch(login: &Login) -> Result<Epoch> {
-    let call = calls::show_sandbox(&login.to.sandbox);
-    Ok(login.to.host.ask_through_failover(&call).await?.epoch)
+/// One run of the server. It needs no greeting, so it can take up a session at any request.
+struct Server<'a> {
+    login: &'a Login,
+    request: &'a ExecRequest,
+    traffic: Mutex<Traffic>,
 }
 
-/// Follows the packets in a stream that arrives in pieces of any size.
-#[derive(Default)]
-struct MarkFilter {
-    /// The first bytes of the next packet's length.
-    length: Vec<u8>,
-    /// The bytes that the present packet still lacks.
-    missing: usize,
-}
+impl Server<'_> {
+    async fn run(
+        &self,
+        first: Bytes,
+        channel: &mut ClientChannel,
+        has_input_ended: &mut bool,
+    ) -> Result<ExitStatus> {
+        let (to_server, mut input) = unbounded_channel();
+        self.pass_piece(first, &to_server)?;
+        let command = Command::start(self.login, self.request).await?;
+        let epoch = self.read_epoch().await?;
+        let requests = async {
+            *has_input_ended = self.pass_requests(&mut channel.input, &to_server).await?;
+            let _ = to_server.send(Input::End);
+            pending::<Result<Infallible>>().await
+        };
+        tokio::select! {
+            ended = self.pass_replies(command, epoch, &channel.output) => ended,
+            error = pass_input(self.login, self.request, &mut input) => Err(error),
+            Err(error) = requests => Err(error),
+        }
+    }
 
-impl MarkFilter {
-    /// Returns a piece without its empty packets, and whether it had any.
-    fn remove_marks(&mut self, mut piece: &[u8]) -> (Vec<u8>, bool) {
-        let (mut kept, mut has_mark) = (Vec::with_capacity(piece.len()), false);
+    /// Returns true at the end of the client's input, and false once the session is idle.
+    async fn pass_requests(
+        &self,
+        from: &mut UnboundedReceiver<Input>,
+        to: &UnboundedSender<Input>,
+    ) -> Result<bool> {
         loop {
-            let (body, rest) = piece.split_at(self.missing.min(piece.len()));
-            kept.extend_from_slice(body);
-            self.missing -= body.len();
-            let Some((byte, rest)) = rest.split_first() else {
-                return (kept, has_mark);
-            };
-            piece = rest;
-            self.length.push(*byte);
-            if let Ok(length) = <[u8; 4]>::try_from(&self.length[..]) {
-                self.length.clear();
-                self.missing = u32::from_be_bytes(length) as usize;
-                match self.missing {
-                    0 => has_mark = true,
-                    _ => kept.extend(length),
-                }
+            match tokio::time::timeout(IDLE_TIME, from.recv()).await {
+                Ok(Some(Input::Data(piece))) => self.pass_piece(piece, to)?,
+                Ok(Some(Input::End) | None) => return Ok(true),
+                Err(_) if self.traffic.lock().is_idle() => return Ok(false),
+                Err(_) => {}
             }
         }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    fn pass_piece(&self, piece: Bytes, to: &UnboundedSender<Input>) -> Result<()> {
+        self.traffic.lock().note_input(&piece)?;
+        let _ = to.send(Input::Data(piece));
+        Ok(())
+    }
 
-    #[test]
-    fn mark_is_found_before_its_reply_however_the_stream_is_cut() {
-        let (zeros, reply): (&[u8], &[u8]) = (&[0, 0, 0, 5, 0, 0, 0, 0, 0], &[0, 0, 0, 1, 7]);
-        let stream = [zeros, &[0, 0, 0, 0], reply].concat();
-        for size in 1..=stream.len() {
-            let (mut filter, mut passed) = (MarkFilter::default(), Vec::new());
-            let mut passed_at_marks = Vec::new();
-            for piece in stream.chunks(size) {
-                let (kept, has_mark) = filter.remove_marks(piece);
-                passed_at_marks.extend(has_mark.then_some(passed.len()));
-                passed.extend(kept);
+    /// `epoch` is that of the instance in which the server runs.
+    async fn pass_replies(
+        &self,
+        mut command: Command,
+        epoch: Epoch,
+        to: &Output,
+    ) -> Result<ExitStatus> {
+        let mut reader = PacketReader::default();
+        loop {
+            let (stream, data) = match command.next_event_without_gap().await? {
+                CommandEvent::Ended(status) => return Ok(status),
+                CommandEvent::Output { stream, data, .. } => (stream, data),
+            };
+            if stream == OutputStream::Stderr {
+                to.send(stream, data).await?;
+                continue;
             }
-            assert_eq!(passed, [zeros, reply].concat());
-            assert!(matches!(passed_at_marks[..], [n] if n <= zeros.len()));
+            let packets = reader.push(&data)?;
+            if packets.iter().any(|packet| is_mark(packet)) {
+                self.commit_changes(epoch).await?;
+            }
+            for reply in packets.iter().filter(|packet| !is_mark(packet)) {
+                to.send(stream, reply.to_vec()).await?;
+                self.traffic.lock().note_reply(reply);
+            }
         }
+    }
+
+    async fn commit_changes(&self, epoch: Epoch) -> Result<()> {
+        // Unlike a checkpoint, a command commits the files even if a process cannot be dumped.
+        let request = ExecRequest {
+            stdin: false,
+            cwd: Some("/".into()),
+            ..self.login.build_tool_request(&["stat", "/"])
+        };
+        let command = Command::start(self.login, &request).await?;
+        command.wait_for_end().await?;
+        if self.read_epoch().await? != epoch {
+            return Err(fail("the sandbox was restored during the transfer"));
+        }
+        Ok(())
+    }
+
+    async fn read_epoch(&self) -> Result<Epoch> {
+        let to = &self.login.to;
+        let call = calls::show_sandbox(&to.sandbox);
+        Ok(to.host.ask_through_failover(&call).await?.epoch)
     }
 }

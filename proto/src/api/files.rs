@@ -11,6 +11,18 @@ use crate::error::ErrorKind;
 /// The command that carries out file requests inside every sandbox.
 pub const FILE_TOOL: [&str; 2] = ["/.tidepool/init", "files"];
 
+/// Words a command line for people: the commands that `tidepool ssh` runs by itself get names.
+pub fn name_command(line: &str, key: &str) -> String {
+    let arguments = line.strip_prefix(&FILE_TOOL.join(" "));
+    let arguments = arguments.filter(|_| key.starts_with("ssh-"));
+    match Vec::from_iter(arguments.unwrap_or_default().split_whitespace())[..] {
+        ["sftp"] => "(SFTP session)".into(),
+        ["stat", "/"] => "(change by scp or SFTP)".into(),
+        ["listen", port] => format!("(port {port} of ssh -R)"),
+        _ => line.into(),
+    }
+}
+
 /// The parameters of a file request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(default)]

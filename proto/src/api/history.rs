@@ -13,6 +13,7 @@ use crate::turn::{Evidence, ExitStatus, TurnStats, Verdict};
 pub struct TurnInfo {
     pub turn: TurnNo,
     pub key: String,
+    /// The command line, for people. It is cut at 4 KiB, or at 200 bytes by a release before 0.6.
     pub command: String,
     pub started_ms: u64,
     pub ended_ms: u64,

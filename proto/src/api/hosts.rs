@@ -175,6 +175,9 @@ pub struct PlannedMove {
     pub sandbox: String,
     pub from: String,
     pub to: String,
+    /// A command that reads input from its client. The move waits for the end of this command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waits_for: Option<String>,
 }
 
 /// A sandbox that stays on its host.

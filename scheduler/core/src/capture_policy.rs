@@ -255,17 +255,24 @@ impl DumpReasons {
         if processes.lost {
             self.add("process events were lost");
         }
-        for (count, change) in [(processes.ran, "ran"), (processes.born, "were born")] {
+        for (count, change, doubt) in [
+            (processes.ran, "ran", "background processes may have run"),
+            (
+                processes.born,
+                "were born",
+                "background processes may have started",
+            ),
+        ] {
             match count {
                 Some(0) => {}
                 Some(n) => self.add(format!("{n} of {alive} surviving processes {change}")),
-                None => self.add(format!("whether surviving processes {change} is unknown")),
+                None => self.add(doubt),
             }
         }
         match processes.exited {
             Some(0) => {}
             Some(n) => self.add(format!("{n} processes of the last dump have ended")),
-            None => self.add("whether processes of the last dump have ended is unknown"),
+            None => self.add("background processes may have ended"),
         }
     }
 

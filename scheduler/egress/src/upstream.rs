@@ -223,6 +223,12 @@ pub(crate) async fn complete_headers(
     let mut masks = Vec::new();
     if is_tls {
         masks = proxy.find_additions(to).await?.apply(headers)?;
+    } else if !proxy.rules().find_headers(to).is_empty() {
+        let text = format!(
+            "a plain HTTP request to {to} has left without the headers of its rule, which go only \
+             into HTTPS requests"
+        );
+        proxy.note("unreplaced", &text);
     }
     let scheme = if is_tls { "an HTTPS" } else { "a plain HTTP" };
     for name in Lookout::new(&proxy.rules().policy.secrets).find_in_headers(headers) {

@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
 use tidepool_host_client::calls;
+use tidepool_proto::api::files::name_command;
 use tidepool_proto::api::{ExecInfo, ExecState, SandboxInfo, SandboxState};
 use tidepool_proto::error::ErrorKind;
 
@@ -134,7 +135,7 @@ fn command_table(commands: &[ExecInfo]) -> String {
             human::escape(&c.key),
             state_name(c.state).to_owned(),
             human::time(c.started_ms),
-            human::escape(&c.command),
+            human::escape(&name_command(&c.command, &c.key)),
         ]
     };
     table(&columns, commands.iter().map(row).collect())

@@ -32,7 +32,7 @@ pub(crate) enum DockerCommand {
     Stop(Sandboxes),
     /// Let stopped sandboxes continue, with their processes
     Start(Sandboxes),
-    /// Delete stopped sandboxes with all their checkpoints, as `sandbox rm --forget` does
+    /// Delete stopped sandboxes with all their checkpoints; `sandbox rm` keeps the checkpoints
     Rm {
         #[command(flatten)]
         sandboxes: Sandboxes,
@@ -201,7 +201,8 @@ async fn act_on_one(
         }
         Action::Remove { force: false } if !is_down(&sandbox) => {
             let text = format!("{name} is {state}; stop it first, or add --force");
-            Err(Failure::new(ErrorKind::Conflict, human::escape(&text)))
+            let hint = "`rm` also deletes all checkpoints; `tidepool sandbox rm` keeps them";
+            Err(Failure::new(ErrorKind::Conflict, human::escape(&text)).hint(hint))
         }
         Action::Remove { .. } => {
             client.ask(&calls::remove_sandbox(&id, true)).await?;

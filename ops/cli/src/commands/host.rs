@@ -310,7 +310,17 @@ async fn drain_host(client: &Client, ui: Ui, host: &str, dry_run: bool) -> Resul
 
 fn describe_stays(plan: &MovePlan) -> Vec<String> {
     let texts = (plan.stays.iter()).map(|s| format!("sandbox {} stays: {}", s.sandbox, s.reason));
-    texts.map(|text| human::escape(&text)).collect()
+    let waits = plan.moves.iter().filter_map(|planned| {
+        let command = planned.waits_for.as_ref()?;
+        let name = &planned.sandbox;
+        Some(format!(
+            "sandbox {name} stays until the end of `{command}`, which reads input"
+        ))
+    });
+    texts
+        .chain(waits)
+        .map(|text| human::escape(&text))
+        .collect()
 }
 
 /// Describes each move on a line of its own.

@@ -6,6 +6,7 @@
 use clap::Args;
 use serde::Serialize;
 use tidepool_host_client::calls;
+use tidepool_proto::TurnNo;
 use tidepool_proto::api::{
     CheckpointDiff, CheckpointInfo, ForkMany, ForkRequest, Isolation, RestoreInfo, RestoreRequest,
     Salvaged, SandboxInfo, SandboxState,
@@ -129,11 +130,8 @@ pub(crate) async fn restore(args: RestoreArgs, client: &Client, ui: Ui) -> Resul
     }
     let call = calls::restore_sandbox(sandbox, &request);
     let restored = client.ask_keyed(&call).await;
-    print_outcome(
-        Action::Restore,
-        &restored.map_err(|f| hint_at_release(f, &request))?,
-        ui,
-    )
+    let restored = restored.map_err(|f| hint_at_release(f, &request))?;
+    print_outcome(Action::Restore(&request), &restored, ui)
 }
 
 pub(crate) async fn rollback(args: RollbackArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
@@ -152,11 +150,8 @@ pub(crate) async fn rollback(args: RollbackArgs, client: &Client, ui: Ui) -> Res
     }
     let call = calls::roll_back(sandbox, &request);
     let restored = client.ask_keyed(&call).await;
-    print_outcome(
-        Action::Rollback,
-        &restored.map_err(|f| hint_at_release(f, &request))?,
-        ui,
-    )
+    let restored = restored.map_err(|f| hint_at_release(f, &request))?;
+    print_outcome(Action::Rollback(&request), &restored, ui)
 }
 
 /// An older host lacks the route of a request with `verify`, and does not say more than that.
@@ -286,16 +281,26 @@ fn warn_about_losses(salvaged: &Salvaged, ui: Ui) {
 
 #[derive(Clone, Copy)]
 enum Action<'a> {
-    Restore,
-    Rollback,
+    Restore(&'a RestoreRequest),
+    Rollback(&'a RestoreRequest),
     ForkOf(&'a str),
 }
 
+/// A turn that has changed nothing has the checkpoint that an earlier turn has `saved`.
+fn name_turn(request: &RestoreRequest, saved: TurnNo) -> String {
+    let which = request.checkpoint.as_deref().unwrap_or_default();
+    match which.strip_prefix('@').and_then(|n| n.parse::<u64>().ok()) {
+        Some(asked) if asked > saved.0 => format!("turn {asked} (the same state as turn {saved})"),
+        _ => format!("turn {saved}"),
+    }
+}
+
 fn describe_action(action: Action<'_>, info: &RestoreInfo) -> String {
-    let (name, id, turn) = (&info.sandbox.name, info.sandbox.id.short(), info.turn);
+    let (name, id) = (&info.sandbox.name, info.sandbox.id.short());
+    let turn = |request| name_turn(request, info.turn);
     human::escape(&match action {
-        Action::Restore => format!("restored {name} ({id}) from turn {turn}"),
-        Action::Rollback => format!("rolled back {name} ({id}) to turn {turn}"),
+        Action::Restore(request) => format!("restored {name} ({id}) from {}", turn(request)),
+        Action::Rollback(request) => format!("rolled back {name} ({id}) to {}", turn(request)),
         Action::ForkOf(parent) => format!("forked {parent} as {name} ({id})"),
     })
 }
@@ -420,14 +425,14 @@ fn describe_plan(plan: &Plan<'_>) -> String {
         None => "no processes".to_owned(),
     };
     out += &format!(
-        "would {} {} to turn {}, checkpoint {} of {}: {} of files over {}, {processes}\n",
+        "would {} {} to {}, checkpoint {} of {}: {} of files over {}, {processes}\n",
         if plan.action == "rollback" {
             "roll back"
         } else {
             "restore"
         },
         human::escape(&sandbox.name),
-        found.turn,
+        name_turn(plan.request, found.turn),
         found.id.short(),
         human::time(found.created_ms),
         human::size(found.upper_bytes),

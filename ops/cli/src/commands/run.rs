@@ -24,6 +24,7 @@ use crate::key::shell_quote;
 use crate::ui::Ui;
 use crate::variables::collect_variables;
 
+const NO_NETWORK: &str = "the sandbox has no network; `--network bridge` gives it one";
 const USAGE: &str = "tidepool run [OPTIONS] IMAGE [COMMAND]...
        tidepool run [OPTIONS] --image IMAGE [COMMAND]...";
 
@@ -97,8 +98,11 @@ pub(crate) async fn run(
     if is_detached && info.main_command.is_none() {
         ui.note("its host is older than 0.6, so `tidepool wait` cannot tell of this command");
     }
-    if plan.lacks_network {
-        ui.note("the sandbox has no network; `--network bridge` gives it one");
+    // In a terminal and in the background, no exit code tells of a failed download.
+    let hides_failures = is_detached || plan.options.tty;
+    let lacks_network = plan.lacks_network;
+    if lacks_network && hides_failures {
+        ui.note(NO_NETWORK);
     }
     for forward in forwards {
         ui.note(&forward.describe(&name));
@@ -119,6 +123,9 @@ pub(crate) async fn run(
         ));
     }
     let ended = run_command(plan, &info, client, ui).await;
+    if lacks_network && !hides_failures && matches!(ended, Ok(1..)) {
+        ui.note(NO_NETWORK);
+    }
     // After the start of a detached command, its host removes the sandbox.
     if removes && !(is_detached && matches!(ended, Ok(0))) {
         return remove_after(ended, &info, client).await;

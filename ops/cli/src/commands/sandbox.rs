@@ -1,6 +1,8 @@
 //! `tidepool sandbox`: creates, lists, shows, pauses, resumes, moves and removes sandboxes.
 
+use std::convert::Infallible;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -331,13 +333,32 @@ async fn is_running_for_e2b(sandbox: &SandboxInfo, client: &Client) -> bool {
 
 async fn move_sandbox(sandbox: &str, host: String, client: &Client, ui: Ui) -> Result<(), Failure> {
     let request = MoveSandbox { host };
-    let info = client.ask(&calls::move_sandbox(sandbox, &request)).await?;
+    let call = calls::move_sandbox(sandbox, &request);
+    let info = tokio::select! {
+        moved = client.ask(&call) => moved?,
+        never = tell_of_slow_move(sandbox, client, ui) => match never {},
+    };
     warn_of_cut_request(&info, client, ui).await;
     ui.print_result(&info, || {
         let (name, state) = (&info.name, name_state_or_sleep(&info));
         let host = info.host.as_ref().unwrap_or(&request.host);
         human::escape(&format!("{name} is {state} on {host}"))
     })
+}
+
+/// Prints the host's account of a move, which names a command that holds the move up.
+async fn tell_of_slow_move(sandbox: &str, client: &Client, ui: Ui) -> Infallible {
+    const INTERVAL: Duration = Duration::from_secs(3);
+    let mut told = String::new();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let shown = client.host.ask(&calls::show_sandbox(sandbox)).await;
+        let account = shown.ok().and_then(|info| info.placement);
+        if let Some(account) = account.filter(|account| *account != told) {
+            ui.note(&human::escape(&format!("{sandbox}: {account}")));
+            told = account;
+        }
+    }
 }
 
 /// The effect of `sandbox rm`; with `--dry-run` the effect it would have.

@@ -138,16 +138,9 @@ fn describe(s: &HostStatus) -> String {
                 human::duration(s.uptime_s)
             ),
         ),
-        ("state", human::escape(&s.state_dir)),
-        ("kernel", human::escape(&s.kernel)),
-        ("probes", probes.join("\n")),
-        ("shortcuts", shortcuts.collect::<Vec<_>>().join("\n")),
-        ("runc", tool(&s.runc)),
-        ("criu", tool(&s.criu)),
-        (
-            "microVMs",
-            human::escape(s.microvms.as_deref().unwrap_or("none")),
-        ),
+        ("health", judge_health(s).name().to_owned()),
+        ("critical", describe_conditions(s, Severity::Critical)),
+        ("warnings", describe_conditions(s, Severity::Warning)),
         (
             "store",
             format!(
@@ -192,8 +185,15 @@ fn describe(s: &HostStatus) -> String {
             ),
         ),
         ("memory", s.memory.map(describe_memory).unwrap_or_default()),
-        ("health", judge_health(s).name().to_owned()),
-        ("critical", describe_conditions(s, Severity::Critical)),
-        ("warnings", describe_conditions(s, Severity::Warning)),
+        ("state", human::escape(&s.state_dir)),
+        ("kernel", human::escape(&s.kernel)),
+        ("probes", probes.join("\n")),
+        ("shortcuts", shortcuts.collect::<Vec<_>>().join("\n")),
+        ("runc", tool(&s.runc)),
+        ("criu", tool(&s.criu)),
+        (
+            "microVMs",
+            human::escape(s.microvms.as_deref().unwrap_or("none")),
+        ),
     ])
 }

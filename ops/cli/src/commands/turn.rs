@@ -1,9 +1,11 @@
 //! `tidepool turn`: lists and shows the turns of a sandbox, with their changes and costs.
 
 use clap::{Args, Subcommand};
+use tidepool_basics::text::shorten;
 use tidepool_host_client::calls;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::TurnInfo;
+use tidepool_proto::api::files::name_command;
 use tidepool_proto::turn::TurnStats;
 
 use crate::args::SandboxArg;
@@ -15,6 +17,8 @@ use crate::ui::{Ui, fields, flexible, left, right, table};
 
 /// The number of turns in one request.
 const TURNS_PER_PAGE: u64 = 500;
+/// The table cuts a longer command. `turn show` has more.
+const LISTED_COMMAND_BYTES: usize = 200;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TurnCommand {
@@ -169,8 +173,8 @@ fn turn_table(turns: &[TurnInfo]) -> String {
         right("WAITED"),
         left("EXIT"),
         left("CHECKPOINT"),
-        flexible("EVIDENCE"),
         flexible("COMMAND"),
+        flexible("EVIDENCE"),
     ];
     let row = |t: &TurnInfo| {
         vec![
@@ -182,8 +186,11 @@ fn turn_table(turns: &[TurnInfo]) -> String {
             human::micros(t.stats.exposed_us),
             human::exit(t.status),
             t.checkpoint.short(),
+            human::escape(&shorten(
+                &name_command(&t.command, &t.key),
+                LISTED_COMMAND_BYTES,
+            )),
             human::evidence(&t.evidence),
-            human::escape(&t.command),
         ]
     };
     table(&columns, turns.iter().map(row).collect())
@@ -194,7 +201,10 @@ pub(crate) fn describe(t: &TurnInfo) -> String {
     let took = t.ended_ms.saturating_sub(t.started_ms).saturating_mul(1000);
     let mut rows = vec![
         ("turn", t.turn.to_string()),
-        ("command", or_dash(human::escape(&t.command))),
+        (
+            "command",
+            or_dash(human::escape(&name_command(&t.command, &t.key))),
+        ),
         ("exit", human::exit(t.status)),
         (
             "started",

@@ -21,6 +21,14 @@ pub(crate) fn parse_command_line(mut words: Vec<OsString>) -> Result<Cli, clap::
             return Ok(cli);
         }
         Err(error) if !error.use_stderr() => return Err(error),
+        Err(error) if error.kind() == ErrorKind::MissingSubcommand => {
+            // The parser shows its help only without arguments, and a variable counts as one.
+            let without_variables = Cli::command().mut_args(|arg| arg.env(None));
+            return Err(without_variables
+                .try_get_matches_from(&words)
+                .err()
+                .unwrap_or(error));
+        }
         Err(error) => error,
     };
     let command = name_command(parse_leniently(&words).as_ref());

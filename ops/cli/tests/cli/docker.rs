@@ -1,6 +1,6 @@
 //! The most common command lines of Docker, each with what it does here.
 
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
@@ -39,9 +39,10 @@ const COMMON_LINES: [(&str, Outcome); 40] = [
         &["PUT /builds/context", r#"POST /builds {"name":"app","fresh_from":0}"#], "built")),
     ("run --name web app", Does(
         &[r#"POST /sandboxes {"image":"app","network":false,"agent":null}"#,
-          r#"POST /exec {"argv":["start","serve"]}"#], "has no network")),
+          r#"POST /exec {"argv":["start","serve"]}"#], "")),
     ("run --name web -it --rm app bash", Does(
-        &[CREATE, r#"POST /exec {"argv":["start","bash"],"stdin":true}"#, DELETE], "")),
+        &[CREATE, r#"POST /exec {"argv":["start","bash"],"stdin":true}"#, DELETE],
+        "has no network")),
     ("run --name web --rm --entrypoint sh app -c date", Does(
         &[CREATE, r#"POST /exec {"argv":["sh","-c","date"]}"#, DELETE], "")),
     ("run -d --name web app", Does(&[CREATE, r#"POST /exec {"background":true}"#], "web\n")),
@@ -231,6 +232,34 @@ fn ps_without_all_leaves_out_stopped_sandboxes() {
     let run = start_server().run("ps");
     assert!(
         run.stdout.contains("web") && !run.stdout.contains("old"),
+        "{run:?}"
+    );
+}
+
+#[test]
+fn run_mentions_its_missing_network_only_after_a_failure() {
+    for code in [0, 6] {
+        let started = json!({"type": "started", "key": "k", "replayed": false});
+        let exec = Reply::steps([Step::Line(started), exit(json!({"code": code}))]);
+        let server = Server::new([
+            ("POST /v1/sandboxes", Reply::done(sandbox("web", "running"))),
+            ("/v1/sandboxes/web/exec", exec),
+        ]);
+        let run = server.run("run --name web --entrypoint curl app");
+        assert_eq!(
+            (run.code, run.stderr.contains("has no network")),
+            (code, code != 0),
+            "{run:?}"
+        );
+    }
+}
+
+#[test]
+fn line_without_a_command_prints_the_help_also_with_variables() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tidepool"));
+    let run = Run::from(command.env("TIDEPOOL_SOCKET", "absent").output().unwrap());
+    assert!(
+        run.code == 2 && run.stderr.contains("Commands:\n"),
         "{run:?}"
     );
 }

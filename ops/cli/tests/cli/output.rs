@@ -298,6 +298,11 @@ fn requests_contain_all_options() {
         server.request_to("/rollback").json(),
         json!({"checkpoint": "abcd", "force": true})
     );
+    let run = server.run("rollback web --to @9");
+    assert!(
+        run.stdout.contains("to turn 9 (the same state as turn 7)"),
+        "{run:?}"
+    );
     assert_eq!(server.run("fork web copy").code, 0);
     assert_eq!(
         server.request_to("/fork").json(),
@@ -369,11 +374,11 @@ fn turn_list_shows_verdicts_and_evidence() {
     assert_eq!(
         run.stdout,
         "TURN  VERDICT  CAPTURED     SENT  FROZEN   WAITED  EXIT      CHECKPOINT  \
-         EVIDENCE                                         COMMAND\n\
+         COMMAND    EVIDENCE\n\
          \x20  0  full      4.0 KiB  1.5 KiB  850 us  12.3 ms  -         cccccccc    \
-         5 paths (root/a, ...); 1 process; first capture  make test\n\
+         make test  5 paths (root/a, ...); 1 process; first capture\n\
          \x20  1  clean     4.0 KiB  1.5 KiB  850 us  12.3 ms  signal 9  cccccccc    \
-         -                                                make test\n"
+         make test  -\n"
     );
     let run = server.run("turn list web --evidence");
     let expected = format!(

@@ -11,8 +11,11 @@ use tidepool_basics::keyed_locks::KeyedLocks;
 use tidepool_host_client::{calls, outlast_failover, read_start};
 use tidepool_proto::api::files::{FileInfo, FileQuery};
 
+use super::history::fetch_turns;
+use crate::excerpt::count_fitting;
 use crate::tool::{
-    Caller, Effect, Result, Tool, add_warnings, build_list, choose_key, name_checkpoint, refuse,
+    Caller, Effect, Result, Tool, add_warnings, build_list, choose_key, list_warnings,
+    name_checkpoint, refuse,
 };
 
 /// The most bytes that one call reads.
@@ -40,10 +43,18 @@ async fn read(caller: &Caller, sandbox: &str, query: &FileQuery, limit: usize) -
 }
 
 async fn write(caller: &Caller, sandbox: &str, query: &FileQuery, data: Vec<u8>) -> Result<Value> {
-    check_size(data.len())?;
+    let bytes = data.len();
+    check_size(bytes)?;
     let call = calls::write_file(sandbox, query, data.into());
     let written = caller.ask(call).await?;
-    Ok(json!({"path": written.path, "bytes": written.bytes}))
+    let mut result = json!({"path": written.path, "bytes": bytes});
+    // The file is written, so the call must not fail now.
+    let turns = fetch_turns(caller, sandbox, None).await.unwrap_or_default();
+    let Some(turn) = turns.iter().find(|turn| turn.key == query.key) else {
+        return Ok(result);
+    };
+    result["checkpoint"] = name_checkpoint(turn.turn).into();
+    Ok(add_warnings(result, list_warnings(turn)))
 }
 
 fn check_size(bytes: usize) -> Result<()> {
@@ -130,7 +141,11 @@ fn describe_page(bytes: &[u8], offset: u64) -> Value {
         page = &page[..e.valid_up_to()];
     }
     let mut result = match std::str::from_utf8(page) {
-        Ok(text) => json!({"text": text}),
+        Ok(text) => {
+            let end = text.floor_char_boundary(count_fitting(page.iter(), MAX_READ_BYTES));
+            page = &page[..end];
+            json!({"text": text[..end]})
+        }
         Err(_) => json!({"base64": STANDARD.encode(page)}),
     };
     if page.len() < bytes.len() {
@@ -266,6 +281,10 @@ mod tests {
         assert_eq!(page["text"], text[..MAX_READ_BYTES - 1]);
         assert_eq!(page["next_offset"], 10 + MAX_READ_BYTES - 1);
         assert_eq!(describe_page(b"a\xc3", 0), json!({"base64": "YcM="}));
+        assert_eq!(
+            describe_page(&[0; 10_000], 0)["next_offset"],
+            MAX_READ_BYTES / 6
+        );
         assert_eq!(describe_page(b"", 0), json!({"text": ""}));
     }
 

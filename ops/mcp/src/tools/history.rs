@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tidepool_basics::text::shorten;
 use tidepool_host_client::calls;
 use tidepool_proto::api::changes::NEWER_CHANGES;
 use tidepool_proto::api::changes::PatchQuery;
@@ -17,7 +18,20 @@ use crate::tool::{
 };
 
 const LISTED_TURNS: u32 = 30;
+const LISTED_COMMAND_BYTES: usize = 200;
 const MAX_PATCH_BYTES: u32 = 48 << 10;
+
+/// Without `from`, the turns end with the newest.
+pub(super) async fn fetch_turns(
+    caller: &Caller,
+    sandbox: &str,
+    from: Option<u64>,
+) -> Result<Vec<TurnInfo>> {
+    let newest = caller.ask(calls::show_sandbox(sandbox)).await?.turn;
+    let last_page = newest.0.saturating_sub(LISTED_TURNS.into()) + 1;
+    let call = calls::list_turns(sandbox, from.unwrap_or(last_page), LISTED_TURNS);
+    caller.ask(call).await
+}
 
 /// Lists 30 turns of a sandbox. Each command and each written file is a turn, and ends with a
 /// checkpoint such as `@7`, which diff, rollback and fork take.
@@ -35,14 +49,11 @@ impl Tool for ListTurns {
     const EFFECT: Effect = Effect::Reads;
 
     async fn call(self, caller: &Caller) -> Result<Value> {
-        let newest = caller.ask(calls::show_sandbox(&self.sandbox)).await?.turn;
-        let last_page = newest.0.saturating_sub(LISTED_TURNS.into()) + 1;
-        let call = calls::list_turns(&self.sandbox, self.from.unwrap_or(last_page), LISTED_TURNS);
-        let turns = caller.ask(call).await?;
+        let turns = fetch_turns(caller, &self.sandbox, self.from).await?;
         let describe = |turn: &TurnInfo| {
             json!({
                 "checkpoint": name_checkpoint(turn.turn),
-                "command": turn.command,
+                "command": shorten(&turn.command, LISTED_COMMAND_BYTES),
                 "exit_code": turn.status.map(|status| status.shell_code()),
             })
         };
@@ -154,7 +165,8 @@ pub(super) struct Fork {
     name: String,
     /// The checkpoint to copy, such as `@3`. Default: the present state.
     checkpoint: Option<String>,
-    /// A call that repeats this key gets the first result, and creates nothing.
+    /// A call that repeats this key and the name gets the first result, and creates nothing. With
+    /// another name, the call creates another sandbox.
     key: Option<String>,
 }
 

@@ -68,7 +68,8 @@ pub(super) struct CreateSandbox {
     image: String,
     /// The limit of its memory in MiB. Default: that of the cluster.
     memory_mib: Option<u32>,
-    /// A call that repeats this key gets the first result, and creates nothing.
+    /// A call that repeats this key and the name gets the first result, and creates nothing. With
+    /// another name, the call creates another sandbox.
     key: Option<String>,
 }
 

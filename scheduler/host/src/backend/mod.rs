@@ -202,6 +202,8 @@ pub(crate) struct Started {
     pub(crate) identity_lost: Option<String>,
     /// The restored programs that may go wrong, with the reasons.
     pub(crate) programs_at_risk: Option<String>,
+    /// The restored programs that may draw the random numbers of another instance.
+    pub(crate) random_risk: Option<String>,
 }
 
 /// The result of looking for an instance of an earlier daemon.

@@ -37,8 +37,9 @@ const RETRY: Duration = Duration::from_millis(500);
 /// The wait of a drain for a sandbox that cannot be saved doubles up to this.
 const LONGEST_RETRY: Duration = Duration::from_secs(30);
 
-/// A move that waits longer for a command names that command in an event.
-const SILENT_WAIT: Duration = Duration::from_secs(3);
+/// A move that waits longer for a command names that command in an event. The server of an idle
+/// SFTP session ends earlier.
+const SILENT_WAIT: Duration = Duration::from_secs(7);
 
 /// The most checkpoints that are taken ahead of the last one.
 const MAX_ROUNDS: usize = 3;
@@ -115,8 +116,14 @@ impl Departure<'_> {
     async fn try_move(&self, sandbox: &Sandbox) -> Result<Attempt> {
         let (host, reason) = (self.host, &self.assignment.reason);
         let prepared = self.prepare_new_holder(Prefetch::FILES).await;
-        let _calm = self.wait_for_calm(sandbox).await;
-        let mut state = sandbox.lock_turn_state().await;
+        let (_calm, mut state) = loop {
+            let calm = self.wait_for_calm(sandbox).await;
+            let state = sandbox.lock_turn_state().await;
+            // An SFTP session may have started its server again since the calm began.
+            if calm.is_none() || !sandbox.running_commands().has_started_obstacle() {
+                break (calm, state);
+            }
+        };
         let reason_to_stay = match prepared {
             Err(e) => Some(format!("it cannot move: {}", e.message)),
             Ok(()) if self.is_ours_again().await => Some("moved back".to_owned()),

@@ -224,7 +224,8 @@ impl ExecRelay {
         let is_interactive = self.request.is_interactive();
         match (may_pass, started) {
             (false, _) => Err(error),
-            (true, true) if is_interactive => Err(error.context("input cannot be sent twice")),
+            // Its input cannot be sent twice.
+            (true, true) if is_interactive => Err(error.context("the session was interrupted")),
             (true, true) => Ok(Attempt::Lost(error)),
             (true, false) => Ok(Attempt::Refused(error)),
         }

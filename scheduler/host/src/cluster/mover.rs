@@ -192,6 +192,7 @@ impl Offer {
             sandbox: self.sandbox.record.name.clone(),
             from: host.config.choose_host_name(),
             to: to.name.clone(),
+            waits_for: self.sandbox.running_commands().find_obstacle(),
         }
     }
 

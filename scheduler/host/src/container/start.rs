@@ -102,8 +102,9 @@ impl<'a> Starter<'a> {
         observed.files.search_early_changes(files.stamps.clone());
         let members = observed.members.iter();
         let warnings = members.map(|member| self.host.runtime.read_restore_warnings(&member.name));
-        let (lost, at_risk): (Vec<_>, Vec<_>) =
-            (warnings.map(|own| (own.lost_identities, own.programs_at_risk))).unzip();
+        let (lost, at_risk, random): (Vec<_>, Vec<_>, Vec<_>) = warnings
+            .map(|own| (own.lost_identities, own.programs_at_risk, own.random_risk))
+            .collect();
         let at_risk = match has_processes {
             true => at_risk,
             false => Vec::from_iter(starters.iter().map(|own| own.member.lacking.clone())),
@@ -112,6 +113,7 @@ impl<'a> Starter<'a> {
         Ok(Started {
             identity_lost: lost.filter(|_| has_processes),
             programs_at_risk: self.layout.join_lines(at_risk.into_iter()),
+            random_risk: (self.layout.join_lines(random.into_iter())).filter(|_| has_processes),
             ..self.hand_over(&starters, observed)?
         })
     }
@@ -280,6 +282,7 @@ impl<'a> Starter<'a> {
             pristine: pristine.map_err(HostError::caused_by)?,
             identity_lost: None,
             programs_at_risk: None,
+            random_risk: None,
         })
     }
 }

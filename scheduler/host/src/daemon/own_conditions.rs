@@ -114,13 +114,36 @@ impl OwnConditions {
     }
 
     fn describe_blocked_drain(&self, name: &str) -> Option<Condition> {
-        let count = self.host.membership.as_ref()?.moves.count_blocked();
+        let moves = &self.host.membership.as_ref()?.moves;
+        let count = moves.count_blocked();
+        if count == 0 {
+            return moves
+                .is_draining()
+                .then(|| self.describe_held_drain(name))?;
+        }
         let message =
             format!("host {name} is draining, and keeps sandboxes that fit nowhere: {count}");
         let remedy = format!(
             "`tidepool host drain {name} --dry-run` tells why; add a host, or evacuate this one"
         );
-        (count > 0).then(|| ConditionKind::DrainBlocked.raise(name, message, remedy))
+        Some(ConditionKind::DrainBlocked.raise(name, message, remedy))
+    }
+
+    fn describe_held_drain(&self, name: &str) -> Option<Condition> {
+        let mut held = self.host.sandboxes.list_on_disk().ok()?;
+        held.retain(|sandbox| sandbox.running_commands().find_obstacle().is_some());
+        let first = held.iter().map(|sandbox| &sandbox.record.name).min()?;
+        let others = match held.len() - 1 {
+            0 => String::new(),
+            count => format!(" and in {count} more"),
+        };
+        let message = format!(
+            "host {name} is draining, and waits for a command with input in sandbox {first}{others}"
+        );
+        let remedy = format!(
+            "`tidepool sandbox show {first}` names the command; end it, or evacuate this host"
+        );
+        Some(ConditionKind::DrainBlocked.raise(name, message, remedy))
     }
 
     /// An embedded store node tells of this disk's level itself, with a forecast. It cannot know

@@ -123,6 +123,7 @@ impl Launcher {
         let started = staged.start(&launch, report).await?;
         let identity_lost = started.identity_lost.clone();
         let programs_at_risk = started.programs_at_risk.clone();
+        let random_risk = started.random_risk.clone();
         let past = Past {
             checkpoint: Some(manifest),
             is_adopted: false,
@@ -134,6 +135,7 @@ impl Launcher {
         drop(starting);
         sandbox.notices.lock().identity_lost = identity_lost;
         sandbox.notices.lock().programs_at_risk = programs_at_risk;
+        sandbox.notices.lock().random_risk = random_risk;
         if let Some(since_ms) = paused_ms {
             let local = &mut running.local;
             (local.paused, local.paused_ms) = (true, since_ms);

@@ -267,9 +267,11 @@ impl Locator<'_> {
         }
         let assignment = membership.load_assignment(&self.store.client, sandbox);
         let assignment = assignment.await.ok()??;
-        Some(match assignment.leaving.is_empty() {
-            true => assignment.reason,
-            false => format!("it is moving: {}", assignment.reason),
+        let reason = assignment.reason;
+        Some(match sandbox.running_commands().find_obstacle() {
+            _ if assignment.leaving.is_empty() => reason,
+            Some(command) => format!("it is moving: {reason}; it waits for the end of `{command}`"),
+            None => format!("it is moving: {reason}"),
         })
     }
 

@@ -179,7 +179,7 @@ pub(crate) fn is_idle(sandbox: &Sandbox) -> bool {
 }
 
 pub(crate) fn judge_move_cost(sandbox: &Sandbox) -> MoveCost {
-    let has_input = (sandbox.running_commands().lock().iter()).any(|c| c.is_interactive);
+    let has_input = sandbox.running_commands().find_obstacle().is_some();
     let arrived_ms = sandbox.info().arrival.map(|arrival| arrival.restored_ms);
     if has_input || !sandbox.record.spec.mounts.is_empty() {
         MoveCost::Bound

@@ -79,7 +79,7 @@ async fn describe_detached(sandbox: &Sandbox, jobs: &[(Member, JobInfo)]) -> Res
         let line = match &process.argv[..] {
             // A microVM reports the whole line as one word.
             [line] => shorten(line, MAX_COMMAND),
-            argv => describe_command(argv),
+            argv => describe_command(argv, MAX_COMMAND),
         };
         Some(ExecInfo {
             sandbox: sandbox.record.name.clone(),

@@ -59,10 +59,16 @@ pub(super) async fn list_differences(init: &InitClient, command: &[String]) -> R
 /// Makes the directories that the image of each member names as `VOLUME`s, as Docker does.
 pub(super) async fn make_volume_dirs(members: &[Member], declared: &[Vec<String>]) -> Result<()> {
     for (member, dirs) in members.iter().zip(declared) {
-        for dir in dirs {
-            if !member.inside.has_file(dir).await {
-                make_workdir(&member.init, dir).await?;
-            }
+        make_missing_dirs(member, dirs).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn make_missing_dirs(member: &Member, dirs: &[impl AsRef<str>]) -> Result<()> {
+    for dir in dirs {
+        let dir = dir.as_ref();
+        if !dir.is_empty() && !member.inside.has_file(dir).await {
+            make_workdir(&member.init, dir).await?;
         }
     }
     Ok(())

@@ -2,19 +2,21 @@
 //! entries; requests for input and listings read them, and a move waits for the interactive ones.
 
 use parking_lot::{Mutex, MutexGuard};
-use tidepool_proto::api::files::FILE_TOOL;
+use tidepool_proto::api::files::{FILE_TOOL, name_command};
 use tidepool_proto::api::*;
 use tidepool_proto::turn::RequestDigest;
 use tidepool_runtime::{JobControl, JobRequest};
 use tokio::sync::{mpsc, watch};
 
-/// The longest command line that is shown, in bytes.
+/// The longest command line in a message or a list, in bytes.
 pub(crate) const MAX_COMMAND: usize = 200;
+/// The longest command line that the record of a turn can hold, in bytes.
+pub(crate) const MAX_RECORDED_COMMAND: usize = 4096;
 
 /// Writes a command as a line that a shell would split into the same arguments.
-pub(crate) fn describe_command(argv: &[String]) -> String {
+pub(crate) fn describe_command(argv: &[String], max_bytes: usize) -> String {
     let line = shlex::try_join(argv.iter().map(String::as_str));
-    super::shorten(&line.unwrap_or_else(|_| argv.join(" ")), MAX_COMMAND)
+    super::shorten(&line.unwrap_or_else(|_| argv.join(" ")), max_bytes)
 }
 
 /// Returns the request that attaches to a job of init.
@@ -100,7 +102,12 @@ impl RunningCommands {
     pub(crate) fn find_obstacle(&self) -> Option<String> {
         let commands = self.lock();
         let found = commands.iter().find(|command| command.holds_up_moves);
-        found.map(|command| command.command.clone())
+        found.map(|found| name_command(&found.command, &found.key))
+    }
+
+    /// Leaves out the commands that still wait for their start: those can start on the next host.
+    pub(crate) fn has_started_obstacle(&self) -> bool {
+        (self.lock().iter()).any(|c| c.holds_up_moves && (c.has_new_job || c.control.is_some()))
     }
 
     /// Waits until no command holds up moves.

@@ -127,7 +127,10 @@ impl Sandbox {
             ErrorReason::Moved => format!("{name} has moved to another host; repeat the request"),
             ErrorReason::Starting => format!("{name} does not run yet; repeat the request"),
             _ if self.is_asleep() => format!("{name} sleeps; a command wakes it"),
-            _ => format!("{name} is not running; `tidepool restore {name}` brings it back"),
+            _ => format!(
+                "{name} is not running; `tidepool start {name}` or `tidepool restore {name}` \
+                 brings it back"
+            ),
         };
         HostError::unavailable(reason, text)
     }

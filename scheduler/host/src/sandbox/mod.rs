@@ -35,6 +35,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
 use parking_lot::Mutex;
+pub(crate) use tidepool_basics::text::shorten;
 use tidepool_egress::{EgressProxy, Ledger};
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
@@ -347,7 +348,9 @@ impl Sandbox {
             lacks_processes: notices.lacks_processes,
             processes_lost: notices.processes_lost,
             identity_lost: notices.identity_lost,
-            programs_at_risk: notices.programs_at_risk,
+            programs_at_risk: (notices.random_risk.into_iter())
+                .chain(notices.programs_at_risk)
+                .reduce(|first, others| format!("{first}; {others}")),
             durability: self.record.durability,
             skip_untouched_servers: self.record.skip_untouched_servers,
             diverged: notices.diverged,
@@ -567,18 +570,6 @@ impl Sandbox {
     }
 }
 
-/// Shortens a text to at most `max` bytes, between characters.
-pub(crate) fn shorten(text: &str, max: usize) -> String {
-    if text.len() <= max {
-        return text.to_owned();
-    }
-    let mut end = max - '…'.len_utf8();
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    format!("{}…", &text[..end])
-}
-
 /// Lists what no checkpoint of this sandbox covers.
 pub(crate) fn not_covered(record: &SandboxRecord) -> Vec<String> {
     let mut list: Vec<String> = record
@@ -597,16 +588,4 @@ pub(crate) fn not_covered(record: &SandboxRecord) -> Vec<String> {
         list.push("connections to the outside, which a restore closes".into());
     }
     list
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn texts_are_cut_between_characters() {
-        assert_eq!(shorten("abc", 3), "abc");
-        assert_eq!(shorten("abcdef", 5), "ab…");
-        assert!(shorten(&"é".repeat(100), 50).len() <= 50);
-    }
 }

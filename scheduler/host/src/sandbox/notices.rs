@@ -13,4 +13,6 @@ pub(crate) struct Notices {
     pub(crate) diverged: Option<String>,
     pub(crate) identity_lost: Option<String>,
     pub(crate) programs_at_risk: Option<String>,
+    /// The part of `programs_at_risk` about random numbers.
+    pub(crate) random_risk: Option<String>,
 }

@@ -222,5 +222,6 @@ fn hand_over(
         pristine: None,
         identity_lost: None,
         programs_at_risk: None,
+        random_risk: None,
     }
 }

@@ -5,7 +5,7 @@
 
 use rustix::event::{PollFd, PollFlags, Timespec};
 use std::io::{self, Write};
-use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, TcpListener, TcpStream};
 use std::thread;
 use std::time::Duration;
 
@@ -17,10 +17,20 @@ const JOIN_TIME: Timespec = Timespec {
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) fn listen(port: u16) -> io::Result<()> {
-    let listener = open_and_announce(port)?;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
+    let port = listener.local_addr()?.port();
+    // As with sshd, one loopback address is enough: the kernel may lack IPv6.
+    if let Ok(second) = TcpListener::bind((Ipv6Addr::LOCALHOST, port)) {
+        thread::Builder::new().spawn(move || accept_callers(&second))?;
+    }
+    writeln!(io::stdout(), "{port}")?;
+    accept_callers(&listener)
+}
+
+fn accept_callers(listener: &TcpListener) -> ! {
     loop {
         let accepted = listener.accept().and_then(|(caller, _)| {
-            let temporary = open_and_announce(0)?;
+            let temporary = open_temporary_port()?;
             thread::Builder::new().spawn(move || join(&caller, temporary))
         });
         if accepted.is_err() {
@@ -30,8 +40,8 @@ pub(super) fn listen(port: u16) -> io::Result<()> {
     }
 }
 
-fn open_and_announce(port: u16) -> io::Result<TcpListener> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
+fn open_temporary_port() -> io::Result<TcpListener> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     writeln!(io::stdout(), "{}", listener.local_addr()?.port())?;
     Ok(listener)
 }

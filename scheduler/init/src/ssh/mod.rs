@@ -4,6 +4,7 @@
 //! They are operations of `files`, because an older init refuses those at once. With any other
 //! first argument it would wait for its setup.
 
+mod file_calls;
 mod listener;
 mod packet;
 mod sftp;

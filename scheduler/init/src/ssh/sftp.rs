@@ -3,18 +3,17 @@
 //! An empty packet precedes each reply that confirms a change. `tidepool ssh` takes it out, and
 //! holds the reply until a checkpoint has the change: see `docs/design/99-ssh-and-mcp.md`.
 
-use super::packet::{Attributes, Fields, Reply, format_date, format_mode};
+use super::file_calls::{
+    copy_range, expand_path, measure_space, resolve_path, set_on_file, set_on_link, set_on_path,
+};
+use super::packet::{Fields, Reply, format_date, format_mode};
 use crate::users::read_names;
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 use std::collections::HashMap;
-use std::fs::{self, DirBuilder, File, FileTimes, Metadata, Permissions, ReadDir};
+use std::fs::{self, DirBuilder, File, Metadata, ReadDir};
 use std::io::{self, BufRead, ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{
-    DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, fchown, symlink,
-};
-use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, symlink};
+use std::path::Path;
 
 const MAX_PACKET: u32 = 256 * 1024;
 const MAX_DATA: u32 = MAX_PACKET - 1024;
@@ -49,12 +48,15 @@ const ATTRS: u8 = 105;
 const EXTENDED: u8 = 200;
 const EXTENDED_REPLY: u8 = 201;
 
-const EXTENSIONS: [(&str, &str); 5] = [
+const EXTENSIONS: [(&str, &str); 8] = [
     ("posix-rename@openssh.com", "1"),
     ("hardlink@openssh.com", "1"),
     ("fsync@openssh.com", "1"),
     ("statvfs@openssh.com", "2"),
     ("limits@openssh.com", "1"),
+    ("expand-path@openssh.com", "1"),
+    ("lsetstat@openssh.com", "1"),
+    ("copy-data", "1"),
 ];
 
 /// Answers requests until the input ends.
@@ -218,6 +220,25 @@ impl Session {
         file.write_all_at(fields.read_bytes()?, offset)
     }
 
+    fn copy_data(&mut self, fields: &mut Fields<'_>) -> io::Result<()> {
+        let from = self.find_file(fields)?.0.try_clone()?;
+        let source = from.metadata()?;
+        let start = fields.read_u64()?;
+        let end = match fields.read_u64()? {
+            0 => source.len(),
+            length => start.saturating_add(length),
+        };
+        let (to, may_be_changed) = self.find_file(fields)?;
+        let target = to.metadata()?;
+        if (source.dev(), source.ino()) == (target.dev(), target.ino()) {
+            return Err(io::Error::other(
+                "the source and the target are the same file",
+            ));
+        }
+        *may_be_changed = true;
+        copy_range(&from, start..end, to, fields.read_u64()?)
+    }
+
     fn read_entries(&mut self, id: u32, fields: &mut Fields<'_>) -> io::Result<Outcome> {
         let Some(Handle::Dir(dir)) = self.handles.get_mut(fields.read_bytes()?) else {
             return Err(refuse_handle());
@@ -272,6 +293,14 @@ impl Session {
             // The checkpoint makes the file durable, not the sandbox's disk.
             b"fsync@openssh.com" => *self.find_file(fields)?.1 = true,
             b"statvfs@openssh.com" => return Ok(list(&measure_space(fields.read_path()?)?)),
+            b"lsetstat@openssh.com" => {
+                set_on_link(fields.read_path()?, &fields.read_attributes()?)?
+            }
+            b"copy-data" => return self.copy_data(fields).map(|()| Outcome::Done),
+            b"expand-path@openssh.com" => {
+                let path = expand_path(fields.read_path()?)?;
+                return Ok(Outcome::Result(build_name(id, &path)));
+            }
             b"limits@openssh.com" => {
                 let limits = [MAX_PACKET, MAX_DATA, MAX_DATA, MAX_HANDLES as u32];
                 return Ok(list(&limits.map(u64::from)));
@@ -335,18 +364,6 @@ fn read_data(file: &File, id: u32, fields: &mut Fields<'_>) -> io::Result<Outcom
     })
 }
 
-/// Makes a path absolute and follows its links. Its last part may be missing: `scp -r` asks for the
-/// directory that it is about to make.
-fn resolve_path(path: &Path) -> io::Result<PathBuf> {
-    let path = Path::new(".").join(path);
-    match (fs::canonicalize(&path), path.parent(), path.file_name()) {
-        (Err(e), Some(parent), Some(name)) if e.kind() == ErrorKind::NotFound => {
-            Ok(fs::canonicalize(parent)?.join(name))
-        }
-        (resolved, ..) => resolved,
-    }
-}
-
 fn change_path(kind: u8, fields: &mut Fields<'_>) -> io::Result<()> {
     match kind {
         SETSTAT => set_on_path(fields.read_path()?, &fields.read_attributes()?),
@@ -368,70 +385,6 @@ fn change_path(kind: u8, fields: &mut Fields<'_>) -> io::Result<()> {
         SYMLINK => symlink(fields.read_path()?, fields.read_path()?),
         _ => Err(ErrorKind::Unsupported.into()),
     }
-}
-
-/// The owner changes before the mode, because a new owner clears the set-id bits.
-fn set_on_path(path: &Path, wished: &Attributes) -> io::Result<()> {
-    if let Some(size) = wished.size {
-        let mut options = File::options();
-        options.write(true).custom_flags(libc::O_NONBLOCK);
-        options.open(path)?.set_len(size)?;
-    }
-    if let Some((uid, gid)) = wished.owner {
-        chown(path, Some(uid), Some(gid))?;
-    }
-    if let Some(mode) = wished.mode {
-        fs::set_permissions(path, Permissions::from_mode(mode))?;
-    }
-    if let Some((accessed, modified)) = wished.times {
-        let time = |seconds: u32| Timespec {
-            tv_sec: seconds.into(),
-            tv_nsec: 0,
-        };
-        let times = Timestamps {
-            last_access: time(accessed),
-            last_modification: time(modified),
-        };
-        rustix::fs::utimensat(CWD, path, &times, AtFlags::empty())?;
-    }
-    Ok(())
-}
-
-fn set_on_file(file: &File, wished: &Attributes) -> io::Result<()> {
-    if let Some(size) = wished.size {
-        file.set_len(size)?;
-    }
-    if let Some((uid, gid)) = wished.owner {
-        fchown(file, Some(uid), Some(gid))?;
-    }
-    if let Some(mode) = wished.mode {
-        file.set_permissions(Permissions::from_mode(mode))?;
-    }
-    if let Some((accessed, modified)) = wished.times {
-        let time = |seconds: u32| UNIX_EPOCH + Duration::from_secs(seconds.into());
-        let times = FileTimes::new().set_accessed(time(accessed));
-        file.set_times(times.set_modified(time(modified)))?;
-    }
-    Ok(())
-}
-
-/// Returns the fields of `statvfs` in the order of OpenSSH's extension.
-fn measure_space(path: &Path) -> io::Result<[u64; 11]> {
-    let space = rustix::fs::statvfs(path)?;
-    Ok([
-        space.f_bsize,
-        space.f_frsize,
-        space.f_blocks,
-        space.f_bfree,
-        space.f_bavail,
-        space.f_files,
-        space.f_ffree,
-        space.f_favail,
-        space.f_fsid,
-        // The extension knows two flags, with the bits that Linux has: read-only and nosuid.
-        space.f_flag.bits() & 3,
-        space.f_namemax,
-    ])
 }
 
 #[cfg(test)]

@@ -18,6 +18,8 @@ pub struct RestoreWarnings {
     pub lost_identities: Option<String>,
     /// The programs that may go wrong, with the reasons.
     pub programs_at_risk: Option<String>,
+    /// The restored programs that may draw the random numbers of another instance.
+    pub random_risk: Option<String>,
 }
 
 impl Containers {
@@ -102,6 +104,7 @@ impl Containers {
         RestoreWarnings {
             lost_identities: checkpoint::read_identity_warning(&bundle),
             programs_at_risk: checkpoint::read_risks(&bundle),
+            random_risk: checkpoint::read_random_risk(&bundle),
         }
     }
 

@@ -68,6 +68,7 @@ impl MemoryBackend {
             pristine: None,
             identity_lost: None,
             programs_at_risk: None,
+            random_risk: None,
         })
     }
 }

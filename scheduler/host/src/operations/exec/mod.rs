@@ -41,11 +41,13 @@ use crate::operations::deaths::handle_death;
 use crate::operations::replays::{judge_replay, log_replay, note_replayed_change};
 use crate::operations::sleep::use_sandbox;
 use crate::progress::QUEUED_EVENTS;
-use crate::sandbox::commands::{RunningCommand, describe_command, holds_up_moves};
+use crate::sandbox::commands::{
+    MAX_COMMAND, MAX_RECORDED_COMMAND, RunningCommand, describe_command, holds_up_moves,
+};
 use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::members::find_init_of;
 use crate::sandbox::sleep::Use;
-use crate::sandbox::{Sandbox, TurnState};
+use crate::sandbox::{Sandbox, TurnState, shorten};
 use crate::store::output::{CommandOutput, OutputSpool, output_event, send_journaled};
 use crate::store::records::StoredTurn;
 use crate::turn::command::exit_status;
@@ -167,7 +169,7 @@ impl Exec {
             sandbox: sandbox.clone(),
             copy,
             request: self.request.clone(),
-            description: self.describe(),
+            description: self.describe(MAX_RECORDED_COMMAND),
             started_ms,
             began_after: is_new.then_some(turn_before),
             client: self.tx.downgrade(),
@@ -230,11 +232,13 @@ impl Exec {
     }
 
     /// Returns the command line, for people.
-    fn describe(&self) -> String {
-        let line = describe_command(&self.request.argv);
+    fn describe(&self, max_bytes: usize) -> String {
+        let line = describe_command(&self.request.argv, max_bytes);
         match &self.request.service {
             // Idle turns know the file tool by the start of its line.
-            Some(service) if self.request.argv[0] != FILE_TOOL[0] => format!("[{service}] {line}"),
+            Some(service) if self.request.argv[0] != FILE_TOOL[0] => {
+                shorten(&format!("[{service}] {line}"), max_bytes)
+            }
             _ => line,
         }
     }
@@ -326,7 +330,7 @@ impl Exec {
             )));
         };
         if result.request.is_some_and(|first| first != self.digest) {
-            let by = format!("turn {turn} ran {:?}", info.command);
+            let by = format!("turn {turn} ran {:?}", shorten(&info.command, MAX_COMMAND));
             return Err(used_key(key, &by));
         }
         if let Some(incident) = self.describe_replay(&journaled.record).await? {
@@ -568,7 +572,7 @@ impl Exec {
         RunningCommand {
             key: self.request.key.clone(),
             digest: self.digest,
-            command: self.describe(),
+            command: self.describe(MAX_COMMAND),
             started_ms: now_ms(),
             is_interactive: self.request.is_interactive(),
             holds_up_moves: holds_up_moves(&self.request),

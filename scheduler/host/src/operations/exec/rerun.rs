@@ -14,8 +14,9 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::key::{FILE_JOB_PREFIX, generate_key};
 use crate::metrics::METRICS;
+use crate::sandbox::commands::MAX_COMMAND;
 use crate::sandbox::copy::SandboxCopy;
-use crate::sandbox::{Sandbox, TurnState};
+use crate::sandbox::{Sandbox, TurnState, shorten};
 use crate::store::output::{CommandOutput, OutputSpool};
 use crate::turn::command::exit_status;
 
@@ -59,7 +60,7 @@ pub(crate) async fn rerun_command(
     sandbox.note_incident(host, state, incident);
     if let Some(difference) = difference {
         METRICS.diverged_reruns.inc();
-        let command = &turn.command;
+        let command = shorten(&turn.command, MAX_COMMAND);
         state.untold_divergence = Some(format!(
             "turn {number} ({command}) ran again after a restore, and {difference}"
         ));

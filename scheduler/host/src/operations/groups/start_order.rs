@@ -15,7 +15,7 @@ use super::program::{Program, ProgramState};
 use crate::backend::instance::Member;
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
-use crate::operations::image_settings::{list_differences, make_workdir};
+use crate::operations::image_settings::{list_differences, make_missing_dirs};
 use crate::progress::Reporter;
 use crate::sandbox::hooks::{Hook, run_hook};
 use crate::sandbox::{RunningSandbox, Sandbox};
@@ -62,11 +62,7 @@ pub(crate) async fn start_new_group(
         for mount in &service.mounts {
             dirs.extend(lies_in_root(group, &mount.volume).then_some(&mount.target));
         }
-        for dir in dirs {
-            if !dir.is_empty() && !member.inside.has_file(dir).await {
-                make_workdir(&member.init, dir).await?;
-            }
-        }
+        make_missing_dirs(member, &dirs).await?;
         let command = service.command.as_deref().unwrap_or_default();
         let differences = list_differences(&member.init, command).await?.into_iter();
         warnings.extend(differences.map(|text| format!("service {}: {text}", service.name)));

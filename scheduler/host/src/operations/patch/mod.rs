@@ -1,6 +1,7 @@
 //! Makes a patch between two checkpoints, for `git apply`. The API calls this. It reads the
 //! store, so any host answers, and a sleeping sandbox does not wake.
 
+mod fork_identity;
 mod git_format;
 
 use std::path::Path;
@@ -11,6 +12,7 @@ use tidepool_basics::tasks;
 use tidepool_fs::{ChunkSource, SourceError, load_content, load_node};
 use tidepool_proto::api::changes::{LeftOutPath, LeftOutReason, Patch, PatchQuery};
 use tidepool_proto::manifest::Manifest;
+use tidepool_proto::teams::strip_team;
 use tidepool_proto::tree::Kind;
 use tidepool_proto::{CheckpointId, ErrorKind};
 use tidepool_scheduler_core::changes::VisibleRoot;
@@ -20,6 +22,7 @@ use tidepool_scheduler_core::groups::volumes::{VOLUMES_DIR, list_bound, locate_s
 use tidepool_scheduler_core::ignore::IgnoreRules;
 use tidepool_scheduler_core::patch_paths::{GitFile, GitMode, PatchChange, select_changes};
 
+use self::fork_identity::ForkIdentity;
 use self::git_format::{Version, format_change};
 use crate::error::{HostError, Result};
 use crate::host::Host;
@@ -62,6 +65,7 @@ pub(crate) async fn make_patch(
         None => wait_for_newest_checkpoint(host, &sandbox).await?,
     };
     let max_bytes = query.max_bytes.unwrap_or(u32::MAX).min(MAX_PATCH_BYTES);
+    let is_from_parent = sandbox.record.is_inherited(&before);
     let mut writer = PatchWriter {
         patch: Patch {
             from,
@@ -74,6 +78,7 @@ pub(crate) async fn make_patch(
         },
         max_bytes: max_bytes as usize,
         takes_binary: query.binary.unwrap_or(true),
+        new_identity: is_from_parent.then(|| describe_identity(&sandbox, &dir)),
         compared_bytes: 0,
         deadline: Instant::now() + PATCH_SEARCH_TIME,
     };
@@ -85,6 +90,18 @@ pub(crate) async fn make_patch(
         Ok(writer.patch)
     });
     written.await?
+}
+
+fn describe_identity(fork: &Sandbox, dir: &str) -> ForkIdentity {
+    let top = Path::new("/");
+    ForkIdentity {
+        hostname: strip_team(&fork.record.name).to_owned(),
+        dir: dir.into(),
+        roots: match &fork.record.spec.group {
+            Some(plan) => Vec::from_iter(plan.services().iter().map(|own| top.join(&own.name))),
+            None => vec![top.to_owned()],
+        },
+    }
 }
 
 /// Finds the state after the newest turn. If that turn is only journaled, another host may still
@@ -185,6 +202,8 @@ struct PatchWriter {
     patch: Patch,
     max_bytes: usize,
     takes_binary: bool,
+    /// Set if the patch begins at the first checkpoint of a fork.
+    new_identity: Option<ForkIdentity>,
     compared_bytes: u64,
     deadline: Instant,
 }
@@ -230,6 +249,11 @@ impl PatchWriter {
                 let bytes = bytes.transpose()?.unwrap_or_default();
                 *version = Some(Version { mode, bytes });
             }
+        }
+        if let (Some(identity), [Some(old), Some(new)]) = (&self.new_identity, &versions)
+            && identity.explains_change(path, old, new)
+        {
+            return Ok(None);
         }
         if !self.takes_binary && versions.iter().flatten().any(|v| v.as_text().is_none()) {
             return Ok(Some(LeftOutReason::Binary));

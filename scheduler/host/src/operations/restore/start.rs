@@ -1,9 +1,10 @@
 //! Starts a staged checkpoint under a new epoch, and brings the journal up to date.
 
-use tidepool_proto::TurnNo;
 use tidepool_proto::api::*;
 use tidepool_proto::turn::{ExecResult, ExitStatus, Output, TurnRecord, Verdict};
 use tidepool_proto::turn_notes::TurnNote;
+use tidepool_proto::{Epoch, TurnNo};
+use tidepool_runtime::Network;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use super::incidents::describe_lost_processes;
@@ -133,6 +134,9 @@ impl Restore<'_> {
             &self.report,
         );
         state.running = Some(running.await?);
+        if !self.may_repeat_draws(state.epoch, target, newest_turn) {
+            sandbox.notices.lock().random_risk = None;
+        }
         state.turn = head.as_ref().map_or(TurnNo(0), |(_, _, turn)| *turn);
         state.previous = Some((target.checkpoint, target.stored.clone()));
         self.note_incidents(state, target, newest_turn, record.asleep_since_ms.is_some())
@@ -161,6 +165,19 @@ impl Restore<'_> {
                 .await?;
         }
         Ok(fetched)
+    }
+
+    /// Returns whether the instance `epoch` may draw random numbers that another instance has used.
+    /// See `docs/design/38-programs-at-risk.md`.
+    fn may_repeat_draws(&self, epoch: Epoch, target: &Target, newest: Option<&TurnRecord>) -> bool {
+        let record = &self.sandbox.record;
+        let is_first_restore = target.is_newest
+            && target.stored.epoch.0 + 1 == epoch.0
+            && !record.is_inherited(&target.stored);
+        let has_ended_in_order =
+            newest.is_some_and(|turn| turn.evidence.has_note(&TurnNote::LastOfInstance));
+        let is_closed = record.spec.network == Network::None && record.spec.mounts.is_empty();
+        !(is_first_restore && (has_ended_in_order || is_closed))
     }
 
     async fn run_restore_hook(&self, state: &TurnState) {

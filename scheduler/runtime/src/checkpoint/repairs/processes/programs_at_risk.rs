@@ -17,6 +17,8 @@ const FILE: &str = "cpu-users.json";
 const MAX_FILE_BYTES: u64 = 64 << 20;
 /// The file in the bundle with the warnings of the restore, one on each line.
 const WARNING_FILE: &str = "programs-at-risk";
+/// The file in the bundle with the warning about random numbers, which not every restore needs.
+const RANDOM_FILE: &str = "random-numbers-at-risk";
 const NOTABLE_CPU_TIME: Duration = Duration::from_millis(500);
 const MAX_NAMED: usize = 8;
 /// Parts of the paths of mapped files that have a cryptographic generator in the process's memory.
@@ -85,8 +87,13 @@ pub(crate) fn note_risks(host_pids: &[i32], images: &Path, bundle: &Path) -> io:
             found.entry(risk).or_default().push(name);
         }
     }
-    let mut found = found.iter();
-    found.try_for_each(|(risk, names)| append_warning(bundle, &risk.describe(&join_names(names))))
+    found.iter().try_for_each(|(risk, names)| {
+        let text = risk.describe(&join_names(names));
+        match risk {
+            Risk::RandomNumbers => fs::write(bundle.join(RANDOM_FILE), text),
+            Risk::StartTimes | Risk::CpuClocks => append_warning(bundle, &text),
+        }
+    })
 }
 
 fn read_parent(pid: i32) -> Option<i32> {
@@ -132,7 +139,11 @@ fn append_warning(bundle: &Path, text: &str) -> io::Result<()> {
     writeln!(file, "{text}")
 }
 
-/// Reads the warnings that the restore of a sandbox left.
+pub(crate) fn read_random_risk(bundle: &Path) -> Option<String> {
+    fs::read_to_string(bundle.join(RANDOM_FILE)).ok()
+}
+
+/// Reads the other warnings that the restore of a sandbox left.
 pub(crate) fn read_risks(bundle: &Path) -> Option<String> {
     let text = fs::read_to_string(bundle.join(WARNING_FILE)).ok()?;
     Some(text.trim_end().replace('\n', "; "))

@@ -4,6 +4,7 @@ import { useEffect, useState } from "preact/hooks";
 import { LIVE_MS, type Loaded, useLoad } from "./api/load";
 import type { Caller, Health } from "./api/types";
 import { ClusterView } from "./cluster/ClusterView";
+import { type Problem, useProblems } from "./cluster/problems";
 import { RetentionView } from "./retention/RetentionView";
 import { SandboxView } from "./sandbox/SandboxView";
 import { Dialog } from "./shared/Dialog";
@@ -18,6 +19,7 @@ const SHORTCUTS: [keys: string, action: string][] = [
   ["/", "Search sandboxes, or go to a turn"],
   ["j k", "Down and up in the list"],
   ["[ ]", "Previous and next page"],
+  ["w", "Show the whole work"],
   ["n", "Follow the newest turn"],
   ["1 2 3 4", "Changes, output, evidence, patch"],
   ["m", "Compare other turns with this one"],
@@ -33,6 +35,7 @@ export function App() {
   const team = caller.data?.team ?? undefined;
   const isKnown = Boolean(caller.data ?? caller.error);
   const health = useLoad<Health>(isKnown && !team ? "/v1/health" : undefined, { everyMs: LIVE_MS });
+  const problems = useProblems(health.data?.conditions ?? []);
   const [showsHelp, setShowsHelp] = useState(false);
   const isRetention = route.view === "retention";
   const title = route.parameters.name ?? (isRetention ? "Retention" : "Cluster");
@@ -68,7 +71,7 @@ export function App() {
           {team ? (
             `Team ${team}${caller.data?.read_only ? ", read-only" : ""}`
           ) : (
-            <HealthStatus health={health} />
+            <HealthStatus health={health} problems={problems} />
           )}
         </a>
         <button type="button" class="quiet" aria-label="Light or dark" onClick={toggleTheme}>
@@ -78,28 +81,34 @@ export function App() {
           ?
         </button>
       </header>
-      <main>{isKnown && <View route={route} health={health} team={team} />}</main>
+      <main>{isKnown && <View route={route} problems={problems} team={team} />}</main>
       {showsHelp && <Help onClose={() => setShowsHelp(false)} />}
     </>
   );
 }
 
-function View({ route, health, team }: { route: Route; health: Loaded<Health>; team?: string }) {
+function View({ route, problems, team }: { route: Route; problems: Problem[]; team?: string }) {
   const { view, parameters } = route;
   if (view === "retention") return <RetentionView />;
   if (view === "sandbox" && parameters.name) {
-    return <SandboxView key={parameters.name} name={parameters.name} parameters={parameters} />;
+    return (
+      <SandboxView
+        key={parameters.name}
+        name={parameters.name}
+        team={team}
+        parameters={parameters}
+      />
+    );
   }
-  return (
-    <ClusterView parameters={parameters} conditions={health.data?.conditions ?? []} team={team} />
-  );
+  return <ClusterView parameters={parameters} problems={problems} team={team} />;
 }
 
-function HealthStatus({ health: { data, error } }: { health: Loaded<Health> }) {
+function HealthStatus({ health, problems }: { health: Loaded<Health>; problems: Problem[] }) {
+  const { data, error } = health;
   if (error) return <Status tone="critical">Health unknown</Status>;
   if (!data) return null;
   if (data.state === "ok") return <Status tone="good">Healthy</Status>;
-  return <Status tone={data.state}>{count(data.conditions.length, "condition")}</Status>;
+  return <Status tone={data.state}>{count(problems.length, "problem")}</Status>;
 }
 
 function SignIn() {

@@ -8,8 +8,10 @@ import { test } from "node:test";
 import {
   causeFault,
   exec,
+  maskNextResult,
   openPage,
   region,
+  ssh,
   startBrowser,
   startConsole,
   tidepool,
@@ -30,6 +32,12 @@ const operator = SOCKETS && (await startConsole("--hosts", SOCKETS));
 const browser = await startBrowser();
 const { page, faults } = await openPage(browser, user.url);
 const details = region(page, "Chosen turn");
+const wholeWork = region(page, "Patch of the whole work");
+const log = region(page, "Log");
+
+async function confirm(action) {
+  await page.getByRole("dialog").getByRole("button", { name: action }).click();
+}
 
 async function chooseTurn(turn) {
   await page.getByLabel("Go to turn").fill(String(turn));
@@ -45,20 +53,29 @@ await test("the link signs in and leaves the address, and a browser without it s
   await stranger.page.context().close();
 });
 
-await test("file names, commands and output with markup stay text", async () => {
+await test("a sandbox opens on the patch of all its turns", async () => {
   await page.keyboard.press("j");
   await page.keyboard.press("Enter");
+  await wholeWork.getByRole("button", { name: "root/list new file +20 −0" }).waitFor();
+  await wholeWork.getByText("+ten", { exact: true }).waitFor();
+  await wholeWork.getByRole("button", { name: `root/${MARKUP}` }).waitFor();
+  assert.equal(await details.count(), 0);
+});
+
+await test("file names, commands, output and the log with markup stay text", async () => {
   await chooseTurn(4);
   const shows = async (selector) => {
     await page.locator(selector).getByText(MARKUP).first().waitFor();
     assert.equal(await page.locator("main img, .injected").count(), 0);
   };
   for (const selector of [".turns", ".command", ".path code", ".lines"]) await shows(selector);
+  await shows(".log");
+  await log.getByText("a\\u202eb", { exact: true }).waitFor();
   await page.keyboard.press("2");
   await shows(".stdout");
   assert.equal(await page.locator(".stderr pre").textContent(), "a\\u202eb");
   await page.keyboard.press("3");
-  await shows(".listing:has(h3:text('Paths'))");
+  await shows(".evidence");
   await page.keyboard.press("4");
   await shows(".patch");
   assert.deepEqual(faults, []);
@@ -83,7 +100,7 @@ await test("a patch is shown and downloaded, beside the sandbox's settings", asy
   await page.keyboard.press("4");
   await page.getByLabel("Directory").fill("/root");
   await page.keyboard.press("Enter");
-  await details.getByText("diff --git a/list b/list").waitFor();
+  await details.getByRole("button", { name: /^list new file/ }).waitFor();
   const started = page.waitForEvent("download");
   await details.getByRole("button", { name: "Download" }).click();
   const saved = readFileSync(await (await started).path(), "utf8");
@@ -145,7 +162,9 @@ await clusterTest("a host dies, and its sandbox comes back with the failover's s
   await region(page, "Hosts")
     .getByRole("button", { name: /host-0.*lost/ })
     .waitFor();
-  await page.getByRole("list", { name: "Conditions" }).getByText("host-0").first().waitFor();
+  const banners = page.getByRole("list", { name: "Conditions" }).getByRole("listitem");
+  await banners.filter({ hasText: /host-0 is lost.*does not respond.*copies/ }).waitFor();
+  assert.equal(await banners.filter({ hasText: /is lost|does not respond|copies/ }).count(), 1);
   const failover = region(page, "Failovers");
   await failover.getByText(/back at turn ([4-9]|\d\d)/).waitFor();
   assert.match(await failover.textContent(), /host-0 → host-[12].*handover.*fetch.*restore/);
@@ -156,13 +175,21 @@ await clusterTest("a host dies, and its sandbox comes back with the failover's s
     .waitFor();
 });
 
+await clusterTest("a failover stands on the time line, after the last turn before it", async () => {
+  await region(page, "Failovers").getByRole("link", { name: "web" }).click();
+  await page.locator(".bars").getByText("Failover").waitFor();
+  const { turn } = tidepool("sandbox", "show", "web").arrival;
+  assert.equal(await page.locator(".bars button:has(+ .flag)").textContent(), String(turn));
+  assert.match(await page.textContent(".host-change"), /to host-[12].*host-0.*handover/);
+});
+
 await test("a rollback and a fork start from the chosen turn", async () => {
   await page.keyboard.press("c");
   await region(page, "Sandboxes").waitFor();
   await page.getByRole("link", { name: "web" }).last().click();
   await chooseTurn(2);
   await page.keyboard.press("b");
-  await page.getByRole("dialog").getByRole("button", { name: "Roll back" }).click();
+  await confirm("Roll back");
   await page.getByText(/Rolled back to turn 2 in .* process/).waitFor();
   assert.equal(exec("web", "sed -n 10p /root/list"), "10\n");
 
@@ -178,6 +205,63 @@ await test("a rollback and a fork start from the chosen turn", async () => {
     .filter({ hasText: /web.*twin\s*from turn 3/ })
     .waitFor();
   assert.equal(exec("twin", "sed -n 10p /root/list"), "ten\n");
+});
+
+await test("a new turn appears with its whole command, in the patch and in the log", async () => {
+  await wholeWork.getByText(/to the end of turn/).waitFor();
+  const script = `printf '\\033[31m%s\\033[0m' "it's red"\necho later >/root/new # ${"x".repeat(300)}`;
+  exec("twin", script);
+  const command = page.locator("button.row code", { hasText: "echo later" });
+  assert.equal(await command.textContent(), script);
+  assert.ok(await command.evaluate((box) => box.scrollWidth <= box.clientWidth));
+  await wholeWork.getByText("+later").waitFor();
+  await log.getByText("it's red").waitFor();
+  assert.throws(() => exec("twin", "echo second; exit 7"));
+  await log.getByText("second").waitFor();
+  assert.deepEqual(await log.locator("pre").allTextContents(), ["ten", "it's red", "second"]);
+  await page.locator(".bars [title*='exit 7'] .critical").waitFor();
+});
+
+await test("a masked result is marked, and its turn names the incident", async () => {
+  await maskNextResult(user, "twin");
+  exec("twin", "echo doubtful");
+  await page.locator(".bars [title*=doubtful]:has(.masked)").click();
+  await details.getByText(/Masked.*a rollback has undone/).waitFor();
+  await page.locator("button.row", { hasText: /doubtful.*masked/ }).waitFor();
+});
+
+await test("the heading copies a line for ssh, and resizes, stops and starts", async () => {
+  const press = (name) => page.locator(".controls").getByRole("button", { name }).first().click();
+  await page.context().grantPermissions(["clipboard-read", "clipboard-write"]);
+  await press("Copy");
+  await page.getByText("Copied").waitFor();
+  assert.equal(await page.evaluate(() => navigator.clipboard.readText()), "tidepool ssh twin");
+
+  const { limits } = tidepool("sandbox", "show", "twin");
+  await press("Resize");
+  await confirm("Resize");
+  await page.getByRole("alert").getByText("at least one new limit").waitFor();
+  await page.getByLabel("CPUs").fill("1.5");
+  await confirm("Resize");
+  await page.getByText("Resized twin").waitFor();
+  assert.deepEqual(tidepool("sandbox", "show", "twin").limits, { ...limits, cpu_millis: 1500 });
+
+  await press("Stop");
+  await confirm("Stop");
+  await page.getByText("Stopped twin.").waitFor();
+  assert.equal(tidepool("sandbox", "show", "twin").state, "dead");
+  await press("Start");
+  await confirm("Start");
+  await page.getByText(/Started twin in .* process/).waitFor();
+  assert.equal(exec("twin", "cat /root/new"), "later\n");
+  assert.deepEqual(faults, []);
+});
+
+await clusterTest("the normal end of ssh -R is no failure", async () => {
+  ssh("-R", `7002:${new URL(user.origin).host}`, "root@twin.tidepool", "true");
+  const row = page.locator("button.row", { hasText: "ssh -R, port 7002" });
+  await row.getByText("disconnected").waitFor();
+  assert.equal(await row.locator(".critical").count(), 0);
 });
 
 await clusterTest("an operator previews a rule and sets it, and a user sees no rules", async () => {
@@ -239,6 +323,10 @@ await test("a member sees the sandboxes of its team, and no hosts", async () => 
   assert.equal(await sandboxes.locator(".scroll").evaluate(overflow), 0);
   await sandboxes.getByRole("link", { name: "own", exact: true }).click();
   await own.page.locator(".turns").getByText("echo ours").waitFor();
+  await region(own.page, "Patch of the whole work").getByText("+ours").waitFor();
+  await region(own.page, "Log").getByText("No command has printed").waitFor();
+  await region(own.page, "Settings").getByText("counts as 1 for the team").waitFor();
+  assert.ok(tidepool("sandbox", "show", "own").asleep_since_ms);
   assert.deepEqual(own.faults, []);
   member.stop();
 });

@@ -54,6 +54,8 @@ await test("a sandbox loads the turns that it shows", async () => {
     for (const number of numbers) shown.add(Number(number));
   };
   await page.getByRole("link", { name: "long" }).first().click();
+  await region(page, "Log").getByText("again").first().waitFor();
+  await page.getByRole("button", { name: "Follow newest" }).click();
   await note(10_000);
   await page.keyboard.press("[");
   await note(9950);

@@ -3,6 +3,7 @@
 import {
   causeFault,
   exec,
+  maskNextResult,
   openPage,
   region,
   startBrowser,
@@ -41,37 +42,17 @@ class Totals(unittest.TestCase):
         self.assertEqual(total(["tea, green,2"]), 2)
 `;
 
-const SERVE = "python3 -m http.server 8000 >/dev/null 2>&1 &";
-const FETCH =
-  'python3 -c "import urllib.request as r; print(r.urlopen(\\"http://localhost:8000\\").status)"';
-const EXACT =
-  'sed -i \'s/float(text)/Decimal(text.strip())/; s/split(",")/rsplit(",", 1)/\' invoice.py';
-const TASK = [
-  "ls -la",
+const SERVE = "python3 -B -m http.server 8000 &";
+const FETCH = `python3 -B -c 'from urllib.request import urlopen
+print(urlopen("http://localhost:8000/invoice.py").status)'`;
+const EXACT = "sed -i 's/float(text)/Decimal(text.strip())/' invoice.py";
+const COMMAS = `sed -i 's/line.split(",")/line.rsplit(",", 1)/' invoice.py`;
+const PROJECT = [
   `cat >invoice.py <<'EOF'\n${MODULE}EOF`,
   `cat >test_invoice.py <<'EOF'\n${TESTS}EOF`,
-  "python3 -m unittest",
-  "cat invoice.py",
-  "grep -n float invoice.py",
-  "mkdir data && seq -f 'item,%.2f' 60000 >data/orders.csv",
-  "wc -l data/orders.csv",
-  "head -3 data/orders.csv",
-  "sort -r data/orders.csv | gzip >data/orders.gz",
-  "echo __pycache__ >.gitignore",
-  "du -sh data",
-  EXACT,
-  "python3 -m unittest",
-  "echo 'Amounts are exact decimals.' >NOTES",
-  "cat NOTES",
-  "tar -cf /tmp/release.tar invoice.py data",
-  `${SERVE} sleep 1`,
-  FETCH,
-  "echo 'ink,4.20' >>data/orders.csv",
-  FETCH,
-  "rm /tmp/release.tar",
-  "python3 -m unittest",
-  "ls data",
 ];
+const TEST = "python3 -B -m unittest";
+const STUDY = ["ls -la", "cat invoice.py", TEST, "grep -n float invoice.py", "cat test_invoice.py"];
 
 function create(name, host) {
   tidepool(
@@ -98,46 +79,43 @@ function work(sandbox, scripts) {
   }
 }
 
-create("fix-rounding", 1);
-work("fix-rounding", TASK);
-tidepool("fork", "fix-rounding", "try-cents", "--checkpoint", "@8");
-tidepool("fork", "fix-rounding", "rollout", "--checkpoint", "@15", "--count", "3");
-tidepool("fork", "rollout-2", "rollout-2-retry");
-for (const [at, name] of ["docs-site", "migrate-db", "review"].entries()) create(name, at && 2);
-work("docs-site", TASK.slice(0, 8).concat(SERVE));
-for (const [at, name] of [
-  "migrate-db",
-  "review",
-  "try-cents",
-  "rollout-1",
-  "rollout-2",
-  "rollout-3",
-].entries()) {
-  work(
-    name,
-    TASK.slice(at % 3, 6 + (at % 2)).map((script) => script.replace("mkdir", "mkdir -p")),
-  );
-}
-
 const relay = await startConsole("--hosts", SOCKETS.join(), "--files", "dist");
+create("invoices", 1);
+work("invoices", PROJECT);
+tidepool("fork", "invoices", "fix-rounding");
+work("fix-rounding", [...STUDY, EXACT, TEST]);
+tidepool("fork", "fix-rounding", "rollout", "--count", "3");
+create("docs-site", 0);
+create("review", 2);
+for (const name of ["docs-site", "review"]) work(name, [...PROJECT, ...STUDY]);
+for (const at of [1, 2, 3]) work(`rollout-${at}`, [COMMAS, ...STUDY.slice(at)]);
+await maskNextResult(relay, "fix-rounding");
+work("fix-rounding", ["cat NOTES", `${SERVE} sleep 3`, FETCH, TEST]);
+
 const browser = await startBrowser();
 const { page } = await openPage(browser, relay.url);
-await page.getByRole("link", { name: "fix-rounding" }).click();
-await page.getByRole("button", { name: /^14 files/ }).click();
-await page.mouse.move(0, 0);
-await page.locator("tr.added").first().waitFor();
-await region(page, "Forks").getByText("try-cents").waitFor();
-await page.screenshot({ path: `${IMAGES}/console.png` });
-
 await page.emulateMedia({ colorScheme: "dark" });
-await page.keyboard.press("c");
-await causeFault("kill-host docs-site");
+await causeFault("kill-host fix-rounding");
 await region(page, "Failovers").getByText("back at turn").first().waitFor();
-for (const text of ["restoring", "no host"]) {
+for (const text of ["restoring", "no host", "starting"]) {
   await page.getByText(text, { exact: true }).first().waitFor({ state: "detached" });
 }
-await page.getByRole("list", { name: "Conditions" }).waitFor();
+await page.getByText("1 problem").waitFor();
+await page.getByText("as a result").waitFor();
 await page.screenshot({ path: `${IMAGES}/console-cluster.png` });
-await causeFault("revive-host docs-site");
+await causeFault("revive-host fix-rounding");
+
+work("fix-rounding", [COMMAS, FETCH, TEST]);
+await page.emulateMedia({ colorScheme: "light" });
+await page.setViewportSize({ width: 1400, height: 1040 });
+await page.getByText("Healthy").waitFor();
+await region(page, "Sandboxes").getByRole("link", { name: "fix-rounding" }).click();
+await page.getByLabel("Directory").fill("/root");
+await page.keyboard.press("Enter");
+await page.mouse.move(0, 0);
+await page.getByRole("button", { name: /^invoice.py/ }).waitFor();
+await page.locator(".flag").waitFor();
+await region(page, "Log").getByText("OK", { exact: true }).waitFor();
+await page.screenshot({ path: `${IMAGES}/console.png` });
 await browser.close();
 relay.stop();

@@ -24,6 +24,32 @@ export function exec(sandbox, script) {
   return execFileSync(CLI, ["exec", sandbox, "--", "sh", "-c", script], options);
 }
 
+/** Runs OpenSSH's client, without the user's own settings. */
+export function ssh(...words) {
+  const settings = [
+    `ProxyCommand='${CLI}' ssh --stdio %n`,
+    "StrictHostKeyChecking=no",
+    "UserKnownHostsFile=/dev/null",
+    "LogLevel=ERROR",
+  ];
+  execFileSync("ssh", ["-F", "none", ...settings.map((setting) => `-o${setting}`), ...words]);
+}
+
+/** Repeats a write that a rollback has undone, which masks the result of the next command. */
+export async function maskNextResult(relay, sandbox) {
+  const url = `${relay.origin}/v1/sandboxes/${sandbox}/files/content?path=/root/NOTES&key=notes`;
+  const authorization = new URL(relay.url).hash.replace("#token=", "Bearer ");
+  const write = async () => {
+    const response = await fetch(url, { method: "PUT", headers: { authorization }, body: "new" });
+    assert.ok(response.ok, await response.text());
+  };
+  const note = "echo 'Amounts are exact decimals.' >/root/NOTES";
+  const { turn } = tidepool("exec", sandbox, "--", "sh", "-c", note).turn;
+  await write();
+  tidepool("rollback", sandbox, "--to", `@${turn}`);
+  await write();
+}
+
 /** Asks the cluster of `cluster-tests/src/clients.rs` for a fault. */
 export async function causeFault(line) {
   const socket = createConnection(process.env.TIDEPOOL_TEST_FAULTS);

@@ -3,7 +3,6 @@
 import type { RetentionScope, TeamUsage, Verdict } from "./schemas";
 
 export type {
-  Arrival,
   CallerInfo as Caller,
   ChangedPath,
   ChangePage,
@@ -17,7 +16,9 @@ export type {
   HostInfo as Host,
   Isolation,
   LinePage,
+  LogEntry,
   LoggedEvent,
+  LogPage,
   OutputPage,
   Overview,
   Patch,
@@ -30,6 +31,7 @@ export type {
   RetentionRule as Rule,
   RulePreview,
   SandboxInfo as Sandbox,
+  SandboxLimits as Limits,
   SetRule,
   StoreNode,
   StreamPage,

@@ -2,24 +2,25 @@
 
 import { addQuery } from "../api/client";
 import { LIVE_MS, useLoad } from "../api/load";
-import type { Condition, Overview } from "../api/types";
+import type { Overview } from "../api/types";
 import { Events } from "../shared/Events";
 import { formatBytes, formatNumber, percent } from "../shared/format";
 import { Sentence, Status } from "../shared/parts";
 import { type Route, readNumber } from "../shared/route";
 import { Failovers } from "./Failovers";
 import { Hosts } from "./Hosts";
+import type { Problem } from "./problems";
 import { PAGE_SIZE, Sandboxes } from "./Sandboxes";
 import { Teams } from "./Teams";
 
 interface Props {
   parameters: Route["parameters"];
-  conditions: Condition[];
+  problems: Problem[];
   /** The caller's team. A team sees no hosts. */
   team?: string;
 }
 
-export function ClusterView({ parameters, conditions, team }: Props) {
+export function ClusterView({ parameters, problems, team }: Props) {
   const isMember = team !== undefined;
   const { search, host } = parameters;
   const skip = readNumber(parameters.skip) ?? 0;
@@ -28,7 +29,7 @@ export function ClusterView({ parameters, conditions, team }: Props) {
   return (
     <>
       <h1 class="unseen">Cluster</h1>
-      {conditions.length > 0 && <Conditions conditions={conditions} />}
+      {problems.length > 0 && <Conditions problems={problems} />}
       <div class="columns cluster">
         <div class="stack">
           {overview.data && !isMember && <Hosts overview={overview.data} chosen={host} />}
@@ -45,15 +46,20 @@ export function ClusterView({ parameters, conditions, team }: Props) {
   );
 }
 
-function Conditions({ conditions }: { conditions: Condition[] }) {
+function Conditions({ problems }: { problems: Problem[] }) {
   return (
     <ul class="card conditions" aria-label="Conditions">
-      {conditions.map(({ kind, subject, severity, message, remedy }) => (
+      {problems.map(({ kind, subject, severity, message, remedy, effects }) => (
         <li key={`${kind} ${subject} ${message}`} class={severity}>
           <Status tone={severity}>{severity}</Status>
           <strong>
             <Sentence text={message} />
           </strong>
+          {effects.length > 0 && (
+            <span>
+              as a result, <Sentence text={effects.map(({ message }) => message).join(", and ")} />
+            </span>
+          )}
           <span>
             <Sentence text={remedy} />
           </span>

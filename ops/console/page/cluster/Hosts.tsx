@@ -74,7 +74,11 @@ function Tile({ host, node }: { host: Omit<Host, "is_this" | "kernel">; node?: S
         ))}
         <span>{count(host.sandboxes, "sandbox", "sandboxes")}</span>
       </span>
-      <small>{facts.filter(Boolean).join(" · ")}</small>
+      <small class="amounts">
+        {facts.filter(Boolean).map((fact) => (
+          <span key={fact}>{fact}</span>
+        ))}
+      </small>
     </>
   );
 }

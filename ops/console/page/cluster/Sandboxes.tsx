@@ -94,7 +94,7 @@ function Table({ sandboxes, showsHosts }: { sandboxes: Sandbox[]; showsHosts: bo
             {showsHosts && <th>Host</th>}
             <th>Image</th>
             <th class="number">Turns</th>
-            <th>Verdicts</th>
+            <th class="number">Clean turns</th>
             <th class="number">Delay</th>
             <th class="number">Size</th>
             <th class="number">Age</th>
@@ -116,8 +116,8 @@ function Table({ sandboxes, showsHosts }: { sandboxes: Sandbox[]; showsHosts: bo
               {showsHosts && <td>{sandbox.host}</td>}
               <td class="name muted">{sandbox.image}</td>
               <td class="number">{formatNumber(sandbox.turn)}</td>
-              <td>
-                <Verdicts sandbox={sandbox} />
+              <td class="number">
+                <CleanShare sandbox={sandbox} />
               </td>
               <td class="number">
                 <Delays delays={sandbox.activity?.exposed_us.slice(-MAX_DELAYS) ?? []} />
@@ -134,16 +134,15 @@ function Table({ sandboxes, showsHosts }: { sandboxes: Sandbox[]; showsHosts: bo
   );
 }
 
-function Verdicts({ sandbox }: { sandbox: Sandbox }) {
+function CleanShare({ sandbox }: { sandbox: Sandbox }) {
   const counts = sandbox.activity?.verdicts ?? {};
   const seen = VERDICTS.filter((verdict) => counts[verdict]);
   if (seen.length === 0) return null;
   const text = `On this host: ${seen.map((verdict) => `${counts[verdict]} ${verdict}`).join(", ")}`;
+  const total = seen.reduce((sum, verdict) => sum + (counts[verdict] ?? 0), 0);
   return (
-    <span class="bar mix" role="img" aria-label={text} title={text}>
-      {seen.map((verdict) => (
-        <i key={verdict} class={verdict} style={{ flexGrow: String(counts[verdict]) }} />
-      ))}
+    <span class="share" title={text}>
+      {Math.round((100 * (counts.clean ?? 0)) / total)}%
     </span>
   );
 }

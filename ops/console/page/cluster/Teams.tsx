@@ -24,7 +24,7 @@ export function Teams({ own }: { own?: string }) {
   if (names.length === 0) return null;
   const shown = names.slice(skip, skip + PAGE_SIZE);
   return (
-    <Card title="Teams">
+    <Card title="Teams" aside={<small>A sandbox without a CPU limit counts as 1 CPU.</small>}>
       <div class="scroll">
         <table class="teams">
           <thead>

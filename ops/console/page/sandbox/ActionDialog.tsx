@@ -6,7 +6,8 @@ import type { Restored, Sandbox } from "../api/types";
 import { Dialog } from "../shared/Dialog";
 import { count, formatMillis } from "../shared/format";
 import type { Tone } from "../shared/parts";
-import { adjust, linkSandbox } from "../shared/route";
+import { linkSandbox } from "../shared/route";
+import { showWholeWork } from "./turns";
 
 export interface Action {
   kind: "rollback" | "fork";
@@ -18,11 +19,13 @@ export interface Outcome {
   text: string;
 }
 
-interface Props extends Action {
+export interface SandboxDialogProps {
   sandbox: Sandbox;
   onDone: (outcome: Outcome) => void;
   onClose: () => void;
 }
+
+type Props = Action & SandboxDialogProps;
 
 export function ActionDialog({ sandbox, kind, turn, onDone, onClose }: Props) {
   // With one key, a second try after a lost response does nothing twice.
@@ -32,8 +35,8 @@ export function ActionDialog({ sandbox, kind, turn, onDone, onClose }: Props) {
   const request = { checkpoint: `@${turn}`, files_only: filesOnly, key };
   const rollBack = async () => {
     const done = await work<Restored>(sandboxPath(sandbox.id, "/rollback"), request);
-    onDone(describeRollback(done, turn));
-    adjust({ turn: "", from: "" });
+    onDone(describeRestore(`Rolled back to turn ${turn}`, done));
+    showWholeWork();
   };
   const fork = async () => {
     const done = await work<Restored>(sandboxPath(sandbox.id, "/fork"), { ...request, name });
@@ -71,8 +74,8 @@ export function ActionDialog({ sandbox, kind, turn, onDone, onClose }: Props) {
   );
 }
 
-function describeRollback(done: Restored, turn: number): Outcome {
-  const start = `Rolled back to turn ${turn} in ${formatMillis(done.duration_ms)}`;
+export function describeRestore(action: string, done: Restored): Outcome {
+  const start = `${action} in ${formatMillis(done.duration_ms)}`;
   if (done.processes_lost) {
     return { tone: "warning", text: `${start}, without its processes: ${done.processes_lost}` };
   }

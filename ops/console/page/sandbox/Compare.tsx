@@ -9,6 +9,8 @@ export interface Comparison {
   /** The earlier turn, if the user has chosen one. */
   base?: number;
   to: number;
+  /** No single turn is chosen. */
+  isWholeWork?: boolean;
 }
 
 export function chooseFrom({ base, to }: Comparison): number {
@@ -29,7 +31,7 @@ export function Compare(props: Comparison & { children: ComponentChildren }) {
         />
       </label>
       <span>to the end of turn {props.to}</span>
-      {props.base !== undefined && (
+      {props.base !== undefined && !props.isWholeWork && (
         <button type="button" onClick={() => adjust({ from: "" })}>
           Only this turn
         </button>

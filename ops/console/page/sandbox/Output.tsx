@@ -4,13 +4,12 @@ import { useState } from "preact/hooks";
 import { sandboxPath } from "../api/client";
 import { useLoad } from "../api/load";
 import type { OutputPage, Sandbox, StreamPage, Turn } from "../api/types";
-import { formatBytes, reveal } from "../shared/format";
+import { decodeBytes, formatBytes, revealOutput } from "../shared/format";
 import { Await, Empty, Notice, Pager } from "../shared/parts";
 
 const PAGE_BYTES = 32 << 10;
 /** A character of UTF-8 has at most this many bytes after its first. */
 const OVERLAP = 3;
-const COLOURS = new RegExp(`${String.fromCharCode(0x1b)}\\[[0-9;]*m`, "g");
 
 export function Output({ sandbox, turn }: { sandbox: Sandbox; turn: Turn }) {
   const [skip, setSkip] = useState(0);
@@ -48,20 +47,19 @@ export function Output({ sandbox, turn }: { sandbox: Sandbox; turn: Turn }) {
 
 function Stream({ name, page, isFirst }: { name: string; page: StreamPage; isFirst: boolean }) {
   if (page.data === "") return null;
-  const text = decodePage(page.data, isFirst).replace(COLOURS, "").replaceAll("\r\n", "\n");
   return (
     <div class={`listing ${name}`}>
       <h3>
         {name} <small>{formatBytes(page.total_bytes)}</small>
       </h3>
-      <pre>{reveal(text)}</pre>
+      <pre>{revealOutput(decodePage(page.data, isFirst))}</pre>
     </div>
   );
 }
 
 /** Decodes the characters that begin within the page. */
 function decodePage(base64: string, isFirst: boolean): string {
-  const bytes = Uint8Array.from(atob(base64), (byte) => byte.charCodeAt(0));
+  const bytes = decodeBytes(base64);
   const findStart = (from: number) => {
     let at = from;
     while (at < from + OVERLAP && (bytes[at] ?? 0) >> 6 === 0b10) at++;

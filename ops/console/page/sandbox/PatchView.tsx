@@ -2,30 +2,42 @@
 
 import { useState } from "preact/hooks";
 import { get, sandboxPath, toApiError } from "../api/client";
-import { useLoad } from "../api/load";
+import { type Loaded, useLoad } from "../api/load";
 import type { Patch } from "../api/types";
 import { reveal } from "../shared/format";
 import { Await, Empty, Notice } from "../shared/parts";
 import { adjust } from "../shared/route";
 import { Compare, type Comparison, chooseFrom } from "./Compare";
+import { PatchFiles } from "./PatchFiles";
 
 const PREVIEW_BYTES = 128 << 10;
 const MAX_NAMED_PATHS = 10;
 const DOWNLOAD_MS = 120_000;
 
-export function PatchView({ dir, ...comparison }: Comparison & { dir?: string }) {
-  const { sandbox, to } = comparison;
-  const from = chooseFrom(comparison);
-  const query = { from: `@${from}`, to: `@${to}`, dir };
-  const preview = useLoad<Patch>(
-    sandboxPath(sandbox.id, "/patch", { ...query, binary: "false", max_bytes: PREVIEW_BYTES }),
-  );
+type PatchRange = Comparison & { dir?: string };
+
+/** The request always names `to`. Without it, looking at a sandbox would take a checkpoint. */
+function buildQuery(range: PatchRange) {
+  return { from: `@${chooseFrom(range)}`, to: `@${range.to}`, dir: range.dir };
+}
+
+export function usePatchPreview(range: PatchRange): Loaded<Patch> {
+  const query = { ...buildQuery(range), binary: "false", max_bytes: PREVIEW_BYTES };
+  return useLoad<Patch>(sandboxPath(range.sandbox.id, "/patch", query), { keep: true });
+}
+
+export function TurnPatch(range: PatchRange) {
+  return <PatchView {...range} preview={usePatchPreview(range)} />;
+}
+
+export function PatchView({ preview, ...range }: PatchRange & { preview: Loaded<Patch> }) {
+  const { sandbox, to, dir } = range;
   const [warning, setWarning] = useState<string>();
   const download = async () => {
     try {
-      const path = sandboxPath(sandbox.id, "/patch", query);
+      const path = sandboxPath(sandbox.id, "/patch", buildQuery(range));
       const patch = await get<Patch>(path, AbortSignal.timeout(DOWNLOAD_MS));
-      saveFile(`${sandbox.name}-${from}-${to}.patch`, patch.text);
+      saveFile(`${sandbox.name}-${chooseFrom(range)}-${to}.patch`, patch.text);
       setWarning(describeLeftOut("The download", patch));
     } catch (error) {
       setWarning(toApiError(error).message);
@@ -33,7 +45,7 @@ export function PatchView({ dir, ...comparison }: Comparison & { dir?: string })
   };
   return (
     <>
-      <Compare {...comparison}>
+      <Compare {...range}>
         <label class="last">
           Directory{" "}
           <input
@@ -58,24 +70,15 @@ function Preview({ patch }: { patch: Patch }) {
   if (patch.text === "" && !leftOut) return <Empty>No file differs.</Empty>;
   return (
     <>
-      {leftOut && <Notice tone="idle" text={leftOut} />}
-      <div class="listing patch">
-        <pre>
-          {patch.text.split(/(?<=\n)/).map((line, at) => (
-            <span key={at} class={classifyLine(line)}>
-              {reveal(line)}
-            </span>
-          ))}
-        </pre>
-      </div>
+      {patch.text && <PatchFiles text={patch.text} />}
+      {leftOut && (
+        <details class="left-out">
+          <summary>Some paths are not shown</summary>
+          {reveal(leftOut)}
+        </details>
+      )}
     </>
   );
-}
-
-function classifyLine(line: string): string | undefined {
-  if (line.startsWith("diff ")) return "file";
-  if (line.startsWith("+")) return "added";
-  return line.startsWith("-") ? "removed" : undefined;
 }
 
 function describeLeftOut(subject: string, { left_out }: Patch): string | undefined {

@@ -1,30 +1,35 @@
-// One sandbox: its time line, its turns, the chosen turn, and its forks.
+// One sandbox: its time line, its turns, its whole work or the chosen turn, and its log.
 
 import { useState } from "preact/hooks";
 import { NOT_FOUND, sandboxPath } from "../api/client";
 import { LIVE_MS, useLoad } from "../api/load";
-import type { Arrival, Sandbox, Turn } from "../api/types";
+import type { Sandbox, Turn } from "../api/types";
 import { Events } from "../shared/Events";
 import { formatBytes, formatNumber, formatTime } from "../shared/format";
 import { useKeys } from "../shared/keys";
-import { Await, Empty, Facts, Notice, SandboxStatus, Sentence } from "../shared/parts";
+import { Await, Empty, Facts, Notice, SandboxStatus } from "../shared/parts";
 import { adjust, link, type Route, readNumber } from "../shared/route";
-import { Steps } from "../shared/Steps";
 import { type Action, ActionDialog, type Outcome } from "./ActionDialog";
+import { Controls } from "./Controls";
 import { Forks } from "./Forks";
+import { useHostChanges } from "./hostChanges";
+import { Log } from "./Log";
 import { WaitingWrites } from "./Requests";
 import { OUTSIDE, Settings } from "./Settings";
 import { TimeLine } from "./TimeLine";
 import { TurnDetails } from "./TurnDetails";
 import { TurnList } from "./TurnList";
-import { choosePage, PAGE_SIZE } from "./turns";
+import { choosePage, NEWEST, PAGE_SIZE, showWholeWork } from "./turns";
+import { WholeWork } from "./WholeWork";
 
 interface Props {
   name: string;
+  /** The caller's team. */
+  team?: string;
   parameters: Route["parameters"];
 }
 
-export function SandboxView({ name, parameters }: Props) {
+export function SandboxView({ name, team, parameters }: Props) {
   const [outcome, setOutcome] = useState<Outcome>();
   const loaded = useLoad<Sandbox>(sandboxPath(name), { everyMs: LIVE_MS, version: outcome });
   const isGone = loaded.error?.status === NOT_FOUND;
@@ -32,17 +37,23 @@ export function SandboxView({ name, parameters }: Props) {
     <Await loaded={isGone ? { error: loaded.error } : loaded}>
       {(sandbox) => (
         <>
-          <Heading sandbox={sandbox} />
+          <Heading sandbox={sandbox} onDone={setOutcome} />
           <WaitingWrites sandbox={sandbox} />
           {outcome && <Notice {...outcome} />}
-          <History key={sandbox.id} sandbox={sandbox} parameters={parameters} onDone={setOutcome} />
+          <History
+            key={sandbox.id}
+            sandbox={sandbox}
+            team={team}
+            parameters={parameters}
+            onDone={setOutcome}
+          />
         </>
       )}
     </Await>
   );
 }
 
-function Heading({ sandbox }: { sandbox: Sandbox }) {
+function Heading({ sandbox, onDone }: Pick<HistoryProps, "sandbox" | "onDone">) {
   const warnings = {
     "No host runs it": sandbox.stranded,
     "Its last capture failed": sandbox.capture_error,
@@ -65,11 +76,13 @@ function Heading({ sandbox }: { sandbox: Sandbox }) {
             Host: sandbox.host ?? undefined,
             Image: sandbox.image,
             Agent: sandbox.agent ?? undefined,
+            "Exit code": sandbox.main_command?.exit_code?.toString(),
             Turns: formatNumber(sandbox.turn),
             Size: sandbox.checkpoint_bytes ? formatBytes(sandbox.checkpoint_bytes) : undefined,
             Created: formatTime(sandbox.created_ms),
           }}
         />
+        <Controls sandbox={sandbox} onDone={onDone} />
       </div>
       {Object.entries(warnings).map(
         ([what, why]) => why && <Notice key={what} tone="warning" text={`${what}: ${why}`} />,
@@ -80,14 +93,19 @@ function Heading({ sandbox }: { sandbox: Sandbox }) {
 
 interface HistoryProps {
   sandbox: Sandbox;
+  /** The caller's team. */
+  team?: string;
   parameters: Route["parameters"];
   onDone: (outcome: Outcome) => void;
 }
 
-function History({ sandbox, parameters, onDone }: HistoryProps) {
+function History({ sandbox, team, parameters, onDone }: HistoryProps) {
   const [action, setAction] = useState<Action>();
   const clamp = (turn: number) => Math.max(1, Math.min(turn, sandbox.turn));
   const wanted = readNumber(parameters.turn);
+  const follows = parameters.turn === NEWEST;
+  const isWholeWork = wanted === undefined && !follows;
+  const hostChanges = useHostChanges(sandbox);
   const base = readNumber(parameters.from);
   const chosen = clamp(wanted ?? sandbox.turn);
   const { first, last } = choosePage(chosen, sandbox.turn);
@@ -98,47 +116,66 @@ function History({ sandbox, parameters, onDone }: HistoryProps) {
   const turn = wanted === undefined ? turns.at(-1) : turns.find(({ turn }) => turn === chosen);
   const choose = (turn: number) => adjust({ turn: clamp(turn) });
   const begin = (kind: Action["kind"]) => turn && setAction({ kind, turn: turn.turn });
+  const older = isWholeWork ? chosen : chosen - 1;
   useKeys({
-    j: () => choose(chosen - 1),
+    j: () => choose(older),
     k: () => choose(chosen + 1),
-    ArrowLeft: () => choose(chosen - 1),
+    ArrowLeft: () => choose(older),
     ArrowRight: () => choose(chosen + 1),
     "[": () => choose(chosen - PAGE_SIZE),
     "]": () => choose(chosen + PAGE_SIZE),
-    n: () => adjust({ turn: "" }),
+    n: () => adjust({ turn: NEWEST }),
+    w: showWholeWork,
     m: () => adjust({ from: base === chosen ? "" : chosen, tab: "" }),
     b: () => begin("rollback"),
     f: () => begin("fork"),
   });
-  const selection = { chosen: turn?.turn ?? chosen, base, onChoose: choose };
+  const shown = {
+    turns,
+    hostChanges,
+    chosen: isWholeWork ? undefined : (turn?.turn ?? chosen),
+    base,
+    onChoose: choose,
+  };
   return (
     <>
       {page.error && <Notice tone="warning" text={page.error.message} />}
-      <TimeLine turns={turns} newest={sandbox.turn} follows={wanted === undefined} {...selection} />
+      <TimeLine newest={sandbox.turn} follows={follows} {...shown} />
       <div class="columns sandbox">
         <div class="stack">
-          <TurnList sandbox={sandbox} turns={turns} {...selection} />
-          <Settings sandbox={sandbox} />
+          <TurnList sandbox={sandbox} {...shown} />
+          <Settings sandbox={sandbox} ownTeam={team} />
           <Forks sandbox={sandbox} />
-          {sandbox.arrival && <LastArrival arrival={sandbox.arrival} />}
-          <Events sandbox={sandbox.id} limit={6} />
         </div>
-        <section class="card details" aria-label="Chosen turn">
-          {turn ? (
-            <TurnDetails
+        <div class="stack">
+          {isWholeWork ? (
+            <WholeWork
+              key={`${base} ${parameters.dir}`}
               sandbox={sandbox}
-              turn={turn}
               base={base}
-              tab={parameters.tab}
               dir={parameters.dir}
-              onAct={begin}
             />
           ) : (
-            <Empty>
-              {page.data && !page.isPrevious ? `No record of turn ${chosen}.` : "Loading…"}
-            </Empty>
+            <section class="card details" aria-label="Chosen turn">
+              {turn ? (
+                <TurnDetails
+                  sandbox={sandbox}
+                  turn={turn}
+                  base={base}
+                  tab={parameters.tab}
+                  dir={parameters.dir}
+                  onAct={begin}
+                />
+              ) : (
+                <Empty>
+                  {page.data && !page.isPrevious ? `No record of turn ${chosen}.` : "Loading…"}
+                </Empty>
+              )}
+            </section>
           )}
-        </section>
+          <Log sandbox={sandbox} turns={turns} />
+          <Events sandbox={sandbox.id} limit={6} />
+        </div>
       </div>
       {action && (
         <ActionDialog
@@ -149,21 +186,5 @@ function History({ sandbox, parameters, onDone }: HistoryProps) {
         />
       )}
     </>
-  );
-}
-
-function LastArrival({ arrival }: { arrival: Arrival }) {
-  const names = ["assigned", "began", "fetched", "restored"] as const;
-  return (
-    <section class="card arrival" aria-label="Arrival">
-      <header>
-        <h2>Arrival on this host</h2>
-        <small>{formatTime(arrival.restored_ms)}</small>
-      </header>
-      <p>
-        At turn {arrival.turn}: <Sentence text={arrival.reason} />
-      </p>
-      <Steps steps={names.map((name) => ({ name, time_ms: arrival[`${name}_ms`] }))} />
-    </section>
   );
 }

@@ -14,19 +14,21 @@ export function hasRules(sandbox: Sandbox): boolean {
   return sandbox.needs?.includes("tidepool.egress") ?? false;
 }
 
-export function Settings({ sandbox }: { sandbox: Sandbox }) {
+export function Settings({ sandbox, ownTeam }: { sandbox: Sandbox; ownTeam?: string }) {
   const path = hasRules(sandbox) ? sandboxPath(sandbox.id, "/egress") : undefined;
   const policy = useLoad<EgressPolicy>(path, { everyMs: RULES_MS });
   const { memory_bytes, disk_bytes, pids, cpu_millis } = sandbox.limits ?? {};
+  const team = ownTeam ?? sandbox.name.match(/^([^~]+)~/)?.[1];
+  const allCpus = team ? "no limit; counts as 1 for the team" : "no limit";
   return (
     <Card title="Settings" class="settings">
       <Facts
         facts={{
           Isolation: sandbox.isolation === "vm" ? "microVM" : "container",
           Services: sandbox.services?.map((own) => reveal(`${own.name} (${own.image})`)).join(", "),
-          Team: sandbox.name.match(/^([^~]+)~/)?.[1],
+          Team: team,
           Memory: memory_bytes ? formatBytes(memory_bytes) : "no limit",
-          CPUs: cpu_millis ? formatNumber(cpu_millis / 1000) : "no limit",
+          CPUs: cpu_millis ? formatNumber(cpu_millis / 1000) : allCpus,
           Processes: pids ? formatNumber(pids) : "no limit",
           Disk: disk_bytes ? formatBytes(disk_bytes) : "no limit",
           Network: describeNetwork(sandbox),

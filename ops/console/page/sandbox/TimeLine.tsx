@@ -1,64 +1,83 @@
-// A page of turns as a chart: bytes upwards, delay downwards, and the verdict as colour.
+// A page of turns as a chart: how long each command ran, how it ended, and each change of host.
 
+import { Fragment } from "preact";
 import { useRef } from "preact/hooks";
-import { type Turn, VERDICTS } from "../api/types";
-import { formatBytes, formatMicros, formatNumber, formatTime, percent } from "../shared/format";
+import type { Turn } from "../api/types";
+import { formatMillis, formatNumber, formatTime, percent, reveal } from "../shared/format";
 import { useKeys } from "../shared/keys";
-import { Card, VerdictTag } from "../shared/parts";
+import { Card } from "../shared/parts";
 import { adjust } from "../shared/route";
-import { hasFailed, PAGE_SIZE, type Selection } from "./turns";
+import { describeCommand } from "./commands";
+import type { HostChange } from "./hostChanges";
+import {
+  describeResult,
+  measureMillis,
+  NEWEST,
+  PAGE_SIZE,
+  type Selection,
+  showWholeWork,
+} from "./turns";
 
 interface Props extends Selection {
   turns: Turn[];
+  hostChanges: HostChange[];
   newest: number;
   follows: boolean;
 }
 
-/** Sizes span many powers of ten. Their bars are logarithmic, from about this size on. */
-const SMALL_BYTES = 256;
+/** Times span many powers of ten. Their bars are logarithmic, from about this time on. */
+const SHORT_MS = 10;
 const LABELS_EVERY = 5;
+const LEGEND = {
+  good: "succeeded",
+  critical: "failed",
+  masked: "masked",
+  idle: "no result",
+  moved: "failover or move",
+  wrote: "changed files",
+};
 
 export function TimeLine(props: Props) {
-  const { turns, chosen, base = chosen, onChoose } = props;
-  const mostBytes = Math.max(0, ...turns.map(({ stats }) => stats.sent_bytes));
-  const mostDelay = Math.max(0, ...turns.map(({ stats }) => stats.exposed_us));
-  const scale = (bytes: number) => Math.log1p(bytes / SMALL_BYTES);
+  const { turns, hostChanges, chosen = 0, base = chosen, onChoose } = props;
+  const measure = (turn: Turn) => (turn.status ? measureMillis(turn) : 0);
+  const longest = Math.max(0, ...turns.map(measure));
+  const scale = (ms: number) => Math.log1p(ms / SHORT_MS);
   const isCompared = (turn: number) =>
-    turn > Math.min(base, chosen) && turn <= Math.max(base, chosen);
+    chosen > 0 && turn > Math.min(base, chosen) && turn <= Math.max(base, chosen);
   return (
     <Card title="Time line" aside={<Tools {...props} />}>
       <div class="time-line">
         <div class="axis">
-          <span>
-            <b>{formatBytes(mostBytes)}</b> sent, log scale
-          </span>
-          <span>
-            <b>{formatMicros(mostDelay)}</b> delay
-          </span>
+          <b>{formatMillis(longest)}</b> run time, log scale
         </div>
         <div class="bars">
           {turns.map((turn) => (
-            <button
-              type="button"
-              key={turn.turn}
-              tabIndex={-1}
-              class={`${turn.verdict} ${isCompared(turn.turn) ? "compared" : ""}`}
-              aria-pressed={turn.turn === chosen}
-              title={summarize(turn)}
-              onClick={(event) =>
-                event.shiftKey ? adjust({ from: turn.turn, tab: "" }) : onChoose(turn.turn)
-              }
-            >
-              <span class="up">
-                <i style={{ height: percent(scale(turn.stats.sent_bytes), scale(mostBytes)) }} />
-              </span>
-              <span class="down">
-                <i style={{ height: percent(turn.stats.exposed_us, mostDelay) }} />
-              </span>
-              <span class={`tick ${hasFailed(turn) ? "failed" : ""}`}>
-                {turns.length <= PAGE_SIZE / 2 || turn.turn % LABELS_EVERY === 0 ? turn.turn : "·"}
-              </span>
-            </button>
+            <Fragment key={turn.turn}>
+              <button
+                type="button"
+                tabIndex={-1}
+                class={isCompared(turn.turn) ? "compared" : ""}
+                aria-pressed={turn.turn === chosen}
+                title={summarize(turn)}
+                onClick={(event) =>
+                  event.shiftKey ? adjust({ from: turn.turn, tab: "" }) : onChoose(turn.turn)
+                }
+              >
+                <i
+                  class={turn.masked ? "masked" : describeResult(turn).tone}
+                  style={{ height: percent(scale(measure(turn)), scale(longest)) }}
+                />
+                <span class={turn.evidence.paths_total > 0 ? "wrote" : ""} />
+                <span class={turn.turn % LABELS_EVERY ? "tick minor" : "tick"}>{turn.turn}</span>
+              </button>
+              {hostChanges
+                .filter((change) => change.turn === turn.turn)
+                .map(({ title, text, timeMs }) => (
+                  <span key={timeMs} class="flag" title={reveal(`${title} ${text}`)}>
+                    {title}
+                  </span>
+                ))}
+            </Fragment>
           ))}
         </div>
       </div>
@@ -66,12 +85,17 @@ export function TimeLine(props: Props) {
   );
 }
 
-function summarize({ turn, verdict, ended_ms, stats }: Turn): string {
-  const costs = `${formatBytes(stats.sent_bytes)} sent, ${formatMicros(stats.exposed_us)} delay`;
-  return `Turn ${turn} at ${formatTime(ended_ms)}: ${verdict}, ${costs}`;
+function summarize(turn: Turn): string {
+  const facts = [
+    `Turn ${turn.turn} at ${formatTime(turn.ended_ms)}`,
+    describeResult(turn).text,
+    turn.masked && "masked",
+  ];
+  return `${facts.filter(Boolean).join(", ")}\n${describeCommand(turn.command)}`;
 }
 
-function Tools({ newest, follows, chosen, onChoose }: Props) {
+function Tools({ newest, follows, chosen: own, onChoose }: Props) {
+  const chosen = own ?? newest;
   const field = useRef<HTMLInputElement>(null);
   useKeys({ "/": () => field.current?.select() });
   const go = (event: Event) => {
@@ -83,11 +107,14 @@ function Tools({ newest, follows, chosen, onChoose }: Props) {
   };
   return (
     <>
-      <span class="legend grow">
-        {VERDICTS.map((verdict) => (
-          <VerdictTag key={verdict} verdict={verdict} />
+      <ul class="legend" aria-label="Legend">
+        {Object.entries(LEGEND).map(([mark, meaning]) => (
+          <li key={mark}>
+            <i class={mark} />
+            {meaning}
+          </li>
         ))}
-      </span>
+      </ul>
       {newest > PAGE_SIZE && (
         <>
           <button
@@ -115,10 +142,13 @@ function Tools({ newest, follows, chosen, onChoose }: Props) {
           placeholder={`Turn 1–${formatNumber(newest)}`}
         />
       </form>
+      <button type="button" aria-pressed={own === undefined} onClick={showWholeWork}>
+        Whole work
+      </button>
       <button
         type="button"
         aria-pressed={follows}
-        onClick={() => adjust({ turn: follows ? chosen : "" })}
+        onClick={() => adjust({ turn: follows ? chosen : NEWEST })}
       >
         Follow newest
       </button>

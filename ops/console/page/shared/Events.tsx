@@ -6,9 +6,9 @@ import type { LoggedEvent } from "../api/types";
 import { formatTime } from "./format";
 import { Await, Card, Empty, Sentence, Status, type Tone } from "./parts";
 
-function chooseTone({ kind }: LoggedEvent): Tone {
+function chooseTone({ kind, details }: LoggedEvent): Tone {
   if (/\.(lost|failed|stranded|died)$/.test(kind)) return "critical";
-  if (kind === "failover.started") return "warning";
+  if (kind === "failover.started" || details?.masked === "true") return "warning";
   return /\.(finished|returned|joined)$/.test(kind) ? "good" : "idle";
 }
 
@@ -38,6 +38,7 @@ export function Events({ sandbox, limit }: { sandbox?: string; limit: number }) 
                 <li key={event.seq}>
                   <Status tone={chooseTone(event)}>
                     <span>
+                      {!sandbox && event.kind.startsWith("incident.") && `${event.sandbox}: `}
                       <Sentence text={event.message} />
                       {event.actor !== "tidepool" && <small> {event.actor}</small>}
                     </span>

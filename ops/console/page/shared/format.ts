@@ -1,6 +1,8 @@
 // Numbers, times and untrusted text as people read them.
 
 const BYTE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+/** The sequences that set a terminal's colours, modes and title, or clear a line. */
+const STYLING = /␛\[[0-9;?]*[mhlK]|␛\][012];[^␇␛\n]*␇/g;
 export const TIME_UNITS = { d: 86_400_000, h: 3_600_000, m: 60_000, s: 1000, ms: 1 };
 
 function round(value: number): string {
@@ -60,4 +62,13 @@ export function reveal(text: string): string {
     if (code < 0x20) return String.fromCharCode(0x2400 + code);
     return `\\u${code.toString(16).padStart(4, "0")}`;
   });
+}
+
+/** Like `reveal`, for the output of a program, which may be meant for a terminal. */
+export function revealOutput(text: string): string {
+  return reveal(text.replaceAll("\r\n", "\n")).replace(STYLING, "");
+}
+
+export function decodeBytes(base64: string): Uint8Array {
+  return Uint8Array.from(atob(base64), (byte) => byte.charCodeAt(0));
 }

@@ -1,12 +1,12 @@
 // Keyboard shortcuts.
 
-import { useEffect, useRef } from "preact/hooks";
+import { useLayoutEffect, useRef } from "preact/hooks";
 
 /** Binds keys while a view is shown. They rest during typing, and while a dialog is open. */
 export function useKeys(actions: Record<string, () => void>): void {
   const newest = useRef(actions);
   newest.current = actions;
-  useEffect(() => {
+  useLayoutEffect(() => {
     const handle = (event: KeyboardEvent) => {
       if (event.ctrlKey || event.metaKey || document.querySelector("dialog[open]")) return;
       const field = (event.target as Element).closest<HTMLElement>("input, select");

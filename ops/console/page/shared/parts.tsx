@@ -2,7 +2,7 @@
 
 import type { ComponentChildren } from "preact";
 import type { Loaded } from "../api/load";
-import type { Sandbox, Verdict } from "../api/types";
+import type { Sandbox } from "../api/types";
 import { formatNumber, reveal } from "./format";
 
 export type Tone = "good" | "warning" | "critical" | "idle";
@@ -33,12 +33,8 @@ export function Status({ tone, children }: { tone: Tone; children: ComponentChil
 export function SandboxStatus({ sandbox }: { sandbox: Sandbox }) {
   if (sandbox.stranded) return <Status tone="critical">no host</Status>;
   if (sandbox.asleep_since_ms) return <Status tone="idle">asleep</Status>;
-  if (sandbox.state === "dead") return <Status tone="idle">dead</Status>;
+  if (sandbox.state === "dead") return <Status tone="idle">stopped</Status>;
   return <Status tone={sandbox.state === "running" ? "good" : "warning"}>{sandbox.state}</Status>;
-}
-
-export function VerdictTag({ verdict }: { verdict: Verdict }) {
-  return <span class={`verdict ${verdict}`}>{verdict}</span>;
 }
 
 /** A sentence of the API, in which commands stand between backticks. */

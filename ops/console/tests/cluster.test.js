@@ -209,7 +209,8 @@ await test("a rollback and a fork start from the chosen turn", async () => {
 
 await test("a new turn appears with its whole command, in the patch and in the log", async () => {
   await wholeWork.getByText(/to the end of turn/).waitFor();
-  const script = `printf '\\033[31m%s\\033[0m' "it's red"\necho later >/root/new # ${"x".repeat(300)}`;
+  const filler = "x".repeat(300);
+  const script = `printf '\\033[31m%s\\033[0m' "it's red"\necho later >/root/new # ${filler}`;
   exec("twin", script);
   const command = page.locator("button.row code", { hasText: "echo later" });
   assert.equal(await command.textContent(), script);

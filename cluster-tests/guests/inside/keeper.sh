@@ -9,7 +9,7 @@ CLIENT='exec 3<>/dev/tcp/127.0.0.1/7000 && echo "$0" >&3 && read -r word <&3 && 
 
 find_keeper_pid() { pgrep --full '^python3 -IS /root/keeper.py'; }
 
-# The README's session has imported the image, if it ran.
+# An earlier step may have imported the image.
 import_image() {
     tidepool image list | grep -w debian >/dev/null || tidepool image import debian /input/debian
 }

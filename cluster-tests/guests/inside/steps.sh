@@ -68,14 +68,14 @@ step_check() {
 step_session() {
     mkdir session
     cd session || return
-    cp -a /input/debian .
+    import_image
     bash -e -v /input/session.sh
     expect_equal "the copied file" hello "$(<note)"
     expect_equal "the file from the fork's server" hello "$(
         tidepool exec copy -- bash -c 'exec 3<>/dev/tcp/127.0.0.1/8000 &&
             printf "GET /root/note HTTP/1.0\r\n\r\n" >&3 && cat <&3' | tail -n 1
     )"
-    tidepool sandbox rm copy
+    tidepool sandbox rm box copy
 }
 
 step_calls() {

@@ -11,13 +11,23 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
+from threading import Thread
+
+from scenario_steps import expect, expect_refusal, run, run_first_session
 
 LOG = Path("/root/host.log")
 NOTIFY_SOCKET = "/run/notify"
 SERVICE_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
 ENABLED_UNITS = Path("/etc/systemd/system/multi-user.target.wants")
 APT = "DEBIAN_FRONTEND=noninteractive apt -qq -y -o APT::Sandbox::User=root"
+INSTALL = "sh packages/install.sh"
+DEB = "packages/tidepool_*.deb"
+TARBALL = "packages/tidepool-*.tar.gz"
+CONFIG = Path("/etc/tidepool/host.toml")
+WRONG_DIGEST = "0" * 64
 
 # Its count of requests is only in its memory. It listens before the command ends.
 SERVER = """
@@ -30,21 +40,11 @@ if os.fork() == 0:
             client.sendall(b"%d" % count)
 """
 CLIENT = "import socket; print(socket.create_connection(('127.0.0.1', 8000)).recv(9).decode())"
-
-
-def run(script: str, *arguments: str) -> str:
-    """Runs a shell script that must succeed, and returns its output."""
-    command = ["bash", "-ec", script, "bash", *arguments]
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-    if done.returncode != 0:
-        sys.exit(f"{script}\nended with {done.returncode}:\n{done.stdout}{done.stderr}")
-    return done.stdout.strip()
-
-
-def expect(subject: str, found: object, wanted: object) -> None:
-    if found != wanted:
-        sys.exit(f"{subject}: expected {wanted!r}, found {found!r}")
-    print(f"ok: {subject}", file=sys.stderr)
+TRAINER = """
+import tidepool
+with tidepool.Client() as client, client.create("debian") as sandbox:
+    print(sandbox.exec("expr 6 '*' 7").text)
+"""
 
 
 def run_python(code: str) -> str:
@@ -88,6 +88,44 @@ def run_service(prefix: str) -> Iterator[None]:
             daemon.wait()
 
 
+@contextmanager
+def serve_packages() -> Iterator[str]:
+    """Yields the URL of the directory with the packages."""
+    handler = partial(SimpleHTTPRequestHandler, directory="packages")
+    with HTTPServer(("127.0.0.1", 0), handler) as server:
+        Thread(target=server.serve_forever).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
+
+
+def expect_no_files(subject: str) -> None:
+    expect(f"{subject} leaves no file", run("find /usr /etc /var/tmp -iname '*tidepool*'"), "")
+
+
+def refuse_bad_files() -> None:
+    expect_refusal(INSTALL, "name a package", 2)
+    expect_refusal(f"{INSTALL} {DEB} --sha256", "needs a digest", 2)
+    expect_refusal(f"{INSTALL} {DEB} --sha256 ''", "64 hexadecimal digits", 2)
+    expect_refusal(f"{INSTALL} {DEB} {TARBALL} --sha256 {WRONG_DIGEST}", "once for each", 2)
+    expect_refusal(f"{INSTALL} {DEB} --sha256 {WRONG_DIGEST}", f"{WRONG_DIGEST} is expected")
+    expect_refusal(f"{INSTALL} missing.deb", "cannot read the package missing.deb")
+    expect_refusal(f"{INSTALL} packages/*.tgz", "neither a Debian package of Tidepool")
+    expect_refusal(f"{INSTALL} {DEB} {DEB}", "second package of its kind")
+    expect_refusal(f"{INSTALL} {DEB} {TARBALL}", "cannot be installed together")
+    expect_refusal(f"runuser -u nobody -- sh -s {DEB} <packages/install.sh", "needs root")
+
+    run(f"mkdir 'cut off' && cp {DEB} 'cut off' && truncate -s 1M 'cut off'/*.deb")
+    install_damaged = f"{INSTALL} 'cut off'/*.deb"
+    expect_refusal(install_damaged, "cannot read cut off/SHA256SUMS")
+    run("touch 'cut off/SHA256SUMS'")
+    expect_refusal(install_damaged, "has no line for tidepool_")
+    run("cp packages/SHA256SUMS 'cut off'")
+    expect_refusal(install_damaged, "has the digest")
+    expect_no_files("a refusal")
+
+
 def use_package() -> dict[str, float]:
     """Returns the seconds from the start of the installation to the end of each step."""
     began, seconds = time.monotonic(), {}
@@ -95,31 +133,40 @@ def use_package() -> dict[str, float]:
     def note_step(name: str) -> None:
         seconds[name] = round(time.monotonic() - began, 1)
 
-    run(f"{APT} install ./tidepool.deb")
+    run(f"{INSTALL} {DEB}")
     note_step("installed")
     with run_service("/usr"):
         note_step("ready")
-        run("tidepool image import small ./debian")
+        run("tidepool image import debian ./debian")
         note_step("imported")
-        run("tidepool sandbox create web --image small")
+        run("tidepool sandbox create web --image debian")
         run_python(SERVER)
         expect("the server answers", run_python(CLIENT), "1")
         run("tidepool restore --force web")
         expect("the restored server counts on", run_python(CLIENT), "2")
         note_step("restored")
 
-        section = Path("README.md").read_text().split("## A first session")[1]
-        session = section.split("```")[1].removeprefix("sh")
-        expect("the README's server answers", "b'hello\\n'" in run(session), True)
-        run("tidepool sandbox rm web copy")
+        run_first_session("after an installation from a file")
+        use_wheel()
+        run("tidepool sandbox rm web")
     return seconds
 
 
+def use_wheel() -> None:
+    run(f"{APT} install python3-venv && python3 -m venv venv")
+    run("venv/bin/pip install --no-index --find-links wheels packages/*.whl")
+    activate = ". venv/bin/activate"
+    command = run(f"{activate}; command -v tidepool")
+    expect("the wheel has the command line", command, "/root/venv/bin/tidepool")
+    run_first_session("with the wheel", activate)
+    expect("the wheel has the client", run('venv/bin/python -c "$1"', TRAINER), "42")
+
+
 def use_vm_package() -> None:
-    run(f"{APT} install ./tidepool-vm.deb")
+    run(f"{INSTALL} {DEB} packages/tidepool-vm_*.deb")
     run("""echo 'vm-accelerator = "tcg"' >>/etc/tidepool/host.toml""")
     with run_service("/usr"):
-        run("tidepool sandbox create own --image small --isolation vm")
+        run("tidepool sandbox create own --image debian --isolation vm")
         expect(
             "a microVM has its own kernel", "cloud" in run("tidepool exec own -- uname -r"), True
         )
@@ -136,12 +183,35 @@ def check_installed_files() -> None:
         run(f". /usr/share/bash-completion/completions/{name}; complete -p {name}")
 
 
-def use_tarball_after_purge() -> None:
+def purge_package() -> None:
     run(f"{APT} purge tidepool")
-    left = run("find /usr /etc -iname '*tidepool*'")
-    expect("a purge leaves no file in /usr and /etc", left, "")
-    run("tar -C /usr/local -xf tidepool.tar.gz")
-    run("install -D -m 600 -t /etc/tidepool /usr/local/share/tidepool/host.toml")
+    expect_no_files("a purge")
+
+
+def use_package_from_url(directory_url: str) -> None:
+    """Installs as cloud-init does: without a terminal, and after the configuration is written."""
+    url = f"{directory_url}/{run(f'basename {DEB}')}"
+    expect_refusal(f"{INSTALL} {url}", "needs curl or wget")
+    for downloader in ["wget", "curl"]:
+        run(f"{APT} install {downloader}")
+        expect_refusal(f"{INSTALL} {url}.missing", "cannot read the package")
+        signed = f"{INSTALL} '{url}?signature=secret' --sha256 {WRONG_DIGEST}"
+        error = expect_refusal(signed, f"has the digest {run(f'sha256sum {DEB}')[:64]}")
+        expect("an error hides the URL's query", "secret" in error, False)
+    expect_no_files("a refused download")
+
+    CONFIG.parent.mkdir()
+    CONFIG.write_text('host-name = "written-before"\n')
+    run(f"curl -fsS {directory_url}/install.sh | sh -s {url}")
+    with run_service("/usr"):
+        expect("the configuration is kept", "written-before" in run("tidepool status"), True)
+        run_first_session("after an installation from a URL")
+    expect_refusal(f"{INSTALL} {TARBALL}", "would hide the installed Debian package")
+
+
+def use_tarball() -> None:
+    run(f"{INSTALL} --sha256 {run(f'sha256sum {TARBALL}')[:64]} {TARBALL}")
+    expect_refusal(f"{INSTALL} {DEB}", "would hide the Debian package")
     with run_service("/usr/local"):
         run("tidepool restore web")
         expect("the state has outlived the package", run_python(CLIENT), "3")
@@ -149,12 +219,16 @@ def use_tarball_after_purge() -> None:
 
 
 def main() -> None:
-    run(f"{APT} update")
+    refuse_bad_files()
     seconds = use_package()
     check_installed_files()
-    if Path("tidepool-vm.deb").exists():
+    if any(Path("packages").glob("tidepool-vm_*.deb")):
         use_vm_package()
-    use_tarball_after_purge()
+    purge_package()
+    with serve_packages() as url:
+        use_package_from_url(url)
+    purge_package()
+    use_tarball()
     print(json.dumps({"passed": True, "seconds": seconds}))
 
 

@@ -40,6 +40,18 @@ fn exit_code_follows_restores_stops_rollbacks_and_forks() {
 }
 
 #[test]
+fn rollback_to_before_the_start_ends_the_wait_and_deletes_nothing() {
+    let host = SharedHost::borrow();
+    for (name, options, code) in [("kept", "-d", 137), ("brief", "-d --rm", 2)] {
+        host.cli(format!("run {options} --name={name} small sleep 999").split(' '))
+            .json();
+        host.cli(["rollback", name, "--to", "@1"]).json();
+        assert_eq!(host.cli(["wait", name]).code, code);
+        host.exec(name, "true");
+    }
+}
+
+#[test]
 fn port_and_sandbox_end_with_the_command() {
     let host = SharedHost::borrow();
     let server = "import socket; s = socket.create_server(('', 80)); open('/up', 'w')

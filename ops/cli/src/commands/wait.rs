@@ -50,7 +50,7 @@ async fn wait_for_exit(name: &str, client: &Client) -> Result<u8, Failure> {
     let (id, name) = (sandbox.id.to_string(), human::escape(&sandbox.name));
     loop {
         let Some(main) = &sandbox.main_command else {
-            let text = format!("{name} has no command to wait for, since no `run -d` has made it");
+            let text = format!("{name} has no command of `run -d` to wait for");
             return Err(Failure::usage(text));
         };
         match main.exit_code {

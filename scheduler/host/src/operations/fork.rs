@@ -39,7 +39,7 @@ use crate::operations::restore::incidents::describe_lost_processes;
 use crate::operations::verification::verify_checkpoint;
 use crate::progress::Reporter;
 use crate::sandbox::limits::{check_cpu_shares, read_limits};
-use crate::sandbox::main_command::follow_restore;
+use crate::sandbox::main_command::{RestoreKind, follow_restore};
 use crate::sandbox::origin::Origin;
 use crate::sandbox::record::SandboxRecord;
 use crate::sandbox::restore_plan::RestorePlan;
@@ -459,7 +459,7 @@ async fn start_fork(
     finish_restore(host, fork, &running).await;
     state.running = Some(running);
     state.previous = Some((Manifest::id_of(&manifest.encode()), manifest));
-    follow_restore(host, fork, state, true).await;
+    follow_restore(host, fork, state, RestoreKind::Fork).await;
     host.publish_running(fork, state).await;
     Ok(())
 }

@@ -26,6 +26,15 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 const RERUN_PAUSE: Duration = Duration::from_millis(500);
 /// Clients that wait for the command have this time to read its exit code and its last output.
 const REMOVAL_DELAY: Duration = Duration::from_secs(2);
+/// The exit code of a command that a rollback has ended.
+const EXIT_KILLED: u8 = 128 + libc::SIGKILL as u8;
+
+#[derive(Clone, Copy)]
+pub(crate) enum RestoreKind {
+    Newest,
+    Rollback,
+    Fork,
+}
 
 /// Returns the main command that a creation asks for.
 pub(crate) fn plan_main_command(key: Option<String>, removes: bool) -> Result<Option<MainCommand>> {
@@ -48,9 +57,9 @@ pub(crate) async fn follow_restore(
     host: &HostContext,
     sandbox: &Sandbox,
     state: &TurnState,
-    is_fork: bool,
+    kind: RestoreKind,
 ) {
-    if let Err(error) = correct_record(host, sandbox, state, is_fork).await {
+    if let Err(error) = correct_record(host, sandbox, state, kind).await {
         tracing::warn!(%error, "cannot look after the main command of a restored sandbox");
     }
 }
@@ -59,7 +68,7 @@ async fn correct_record(
     host: &HostContext,
     sandbox: &Sandbox,
     state: &TurnState,
-    is_fork: bool,
+    kind: RestoreKind,
 ) -> Result<()> {
     let (Some(main), Some(running)) = (sandbox.settings.main_command(), &state.running) else {
         return Ok(());
@@ -69,7 +78,22 @@ async fn correct_record(
             exit_code: read_exit_code(&job, main.exit_code),
             ..main
         }),
-        None if is_fork && main.exit_code.is_none() => None,
+        None if main.exit_code.is_none() => match kind {
+            // The command's client is still going to start it.
+            RestoreKind::Newest => return Ok(()),
+            // The watch finds the exit code in that turn.
+            RestoreKind::Rollback
+                if host.store.find_turn(sandbox.id, &main.key).await?.is_some() =>
+            {
+                return Ok(());
+            }
+            RestoreKind::Rollback if !main.removes_sandbox => Some(MainCommand {
+                exit_code: Some(EXIT_KILLED),
+                ..main
+            }),
+            // An exit code would let `--rm` delete the state that the user has just asked for.
+            RestoreKind::Rollback | RestoreKind::Fork => None,
+        },
         _ => return Ok(()),
     };
     let change = |record: &mut SandboxRecord, _| record.main_command.clone_from(&followed);

@@ -20,7 +20,7 @@ use crate::operations::pause::pause_instance;
 use crate::operations::replays::RESTORED;
 use crate::sandbox::TurnState;
 use crate::sandbox::limits::read_limits;
-use crate::sandbox::main_command::follow_restore;
+use crate::sandbox::main_command::{RestoreKind, follow_restore};
 use crate::store::head::Head;
 use crate::turn::deferred::Rerun;
 use crate::turn::record::build_host_record;
@@ -56,7 +56,12 @@ impl Restore<'_> {
             sandbox.notices.lock().lacks_processes = None;
         }
         sandbox.notices.lock().diverged = state.untold_divergence.clone();
-        follow_restore(host, sandbox, state, false).await;
+        let kind = if target.is_newest {
+            RestoreKind::Newest
+        } else {
+            RestoreKind::Rollback
+        };
+        follow_restore(host, sandbox, state, kind).await;
         host.publish_running(sandbox, state).await;
         sandbox.notices.lock().capture_error = None;
         sandbox.notices.lock().processes_lost = target.plan.notes.lacks_processes.clone();

@@ -12,6 +12,8 @@ import termios
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+from cluster import long
+
 from conftest import operate
 from launcher import wait_until
 from members import Terminal
@@ -225,6 +227,7 @@ def test_move_names_a_command_with_input_and_waits_for_no_idle_session(
     terminal = open_terminal(f"-R 0.0.0.0:9090:localhost:1 {box}.tidepool")
     terminal.type("kept=6; echo set $kept")
     terminal.expect("set 6")
+    before_move = member.ask(f"checkpoint create {box}")["turn"]
     here = member.ask(f"sandbox show {box}")["host"]
     other = next(host["name"] for host in operate("host list") if host["name"] != here)
     assert "echo reading; cat" in str(operate(f"host drain {here} --dry-run")["warnings"])
@@ -239,3 +242,28 @@ def test_move_names_a_command_with_input_and_waits_for_no_idle_session(
     terminal.expect("the session goes on")
     terminal.type("until : </dev/tcp/::1/9090; do sleep 0.1; done; echo $((kept * 7))")
     terminal.expect("42")
+
+    # The checkpoint has a listener whose end the move has journaled.
+    terminal.process.kill()
+    wait_until("its commands end", lambda: member.ask(f"command list {box}") == [])
+    member.ask(f"rollback {box} --to @{before_move}")
+    member.attempt(f"ssh -n -R 9090:localhost:1 {box}.tidepool true")
+    assert not any(turn["masked"] for turn in member.ask(f"turn list {box}"))
+
+
+@long
+def test_sftp_client_that_polls_holds_up_no_move(member, box, start):
+    sftp = Terminal(start(f"sftp -b - {box}.tidepool", stderr=subprocess.STDOUT))
+
+    def poll():
+        sftp.type("ls /\n!sleep 1; echo pol''led")
+        sftp.expect("polled")
+
+    poll()
+    here = member.ask(f"sandbox show {box}")["host"]
+    other = next(host["name"] for host in operate("host list") if host["name"] != here)
+    with ThreadPoolExecutor() as pool, sftp.keys:
+        moved = pool.submit(operate, f"sandbox move lab~{box} {other}")
+        wait_until("the sandbox has moved", lambda: poll() or moved.done())
+        poll()
+    assert moved.result() and sftp.process.wait() == 0

@@ -8,8 +8,13 @@ use tidepool_cluster_tests::signals::stop_on_signals;
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
-    let Some(program) = arguments.next() else {
+    let Some(program) = arguments
+        .next()
+        .filter(|word| word != "--help" && word != "-h")
+    else {
         eprintln!("usage: tidepool-test-cluster COMMAND [ARGUMENT]...");
+        eprintln!("Only COMMAND reaches the hosts, since it runs in their network namespaces.");
+        eprintln!("cluster-tests/src/clients.rs lists its variables.");
         return ExitCode::from(2);
     };
     // Ctrl-C ends the client. This process stays to clean up.

@@ -3,7 +3,7 @@
 
 use std::convert::Infallible;
 use std::future::pending;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -23,6 +23,9 @@ use crate::{Result, fail};
 pub(crate) const SFTP: &str = "sftp";
 /// An idle server ends after this time. Each end is a turn, so the time spans a burst of requests.
 const IDLE_TIME: Duration = Duration::from_secs(5);
+/// An editor that polls is never idle for so long. So an older server ends at a short pause.
+const OLD_AGE: Duration = Duration::from_secs(20);
+const SHORT_PAUSE: Duration = Duration::from_millis(300);
 const SUCCESS: ExitStatus = ExitStatus::Code(0);
 
 /// Serves a client until its input ends. `request` is always that of the newest server.
@@ -91,8 +94,10 @@ impl Server<'_> {
         from: &mut UnboundedReceiver<Input>,
         to: &UnboundedSender<Input>,
     ) -> Result<bool> {
+        let since = Instant::now();
         loop {
-            match tokio::time::timeout(IDLE_TIME, from.recv()).await {
+            let pause = OLD_AGE.saturating_sub(since.elapsed());
+            match tokio::time::timeout(pause.clamp(SHORT_PAUSE, IDLE_TIME), from.recv()).await {
                 Ok(Some(Input::Data(piece))) => self.pass_piece(piece, to)?,
                 Ok(Some(Input::End) | None) => return Ok(true),
                 Err(_) if self.traffic.lock().is_idle() => return Ok(false),

@@ -276,7 +276,9 @@ async fn drain_host(client: &Client, ui: Ui, host: &str, dry_run: bool) -> Resul
     };
     let mut warnings = Vec::from_iter(warning);
     let mut plan = None;
-    if let Some(drained) = meant.iter().find(|host| host.sandboxes > 0) {
+    // A sandbox whose move waits counts for its new host already.
+    let may_run_sandboxes = |host: &&&HostInfo| host.sandboxes > 0 || host.state == "draining";
+    if let Some(drained) = meant.iter().find(may_run_sandboxes) {
         let mut sandboxes = client.ask(&calls::list_sandboxes()).await?;
         sandboxes.retain(|sandbox| sandbox.host.as_ref() == Some(&drained.name));
         warnings.extend(sandboxes.iter().filter_map(describe_drain_risk));

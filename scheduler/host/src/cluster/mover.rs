@@ -130,6 +130,17 @@ pub(super) async fn plan_drain(host: &Host) -> Result<MovePlan> {
             plan.stays.push(offer.describe_stay(placement.misfit));
         }
     }
+    // A sandbox whose move has begun is no offer.
+    for sandbox in host.sandboxes.list_on_disk()? {
+        if let Some(command) = sandbox.running_commands().find_obstacle()
+            && offers.iter().all(|offer| offer.sandbox.id != sandbox.id)
+        {
+            plan.stays.push(BlockedMove {
+                sandbox: sandbox.record.name.clone(),
+                reason: format!("its move waits for the end of `{command}`"),
+            });
+        }
+    }
     Ok(plan)
 }
 

@@ -37,11 +37,16 @@ pub(crate) fn describe_request(service: Option<String>, job: JobRequest) -> Exec
     }
 }
 
+/// Returns whether `tidepool ssh` has chosen the key of a command.
+pub(crate) fn is_of_ssh(key: &str) -> bool {
+    key.starts_with("ssh-")
+}
+
 /// Returns whether a move has to wait for the end of a command. `tidepool ssh` attaches its
 /// terminals again by itself, and opens the ports of `-R` anew.
 pub(crate) fn holds_up_moves(request: &ExecRequest) -> bool {
     let is_listener = (request.argv.iter().take(3)).eq(FILE_TOOL.into_iter().chain(["listen"]));
-    let comes_back = request.key.starts_with("ssh-") && (request.tty.is_some() || is_listener);
+    let comes_back = is_of_ssh(&request.key) && (request.tty.is_some() || is_listener);
     request.is_interactive() && !comes_back
 }
 

@@ -42,7 +42,7 @@ use crate::operations::replays::{judge_replay, log_replay, note_replayed_change}
 use crate::operations::sleep::use_sandbox;
 use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::commands::{
-    MAX_COMMAND, MAX_RECORDED_COMMAND, RunningCommand, describe_command, holds_up_moves,
+    MAX_COMMAND, MAX_RECORDED_COMMAND, RunningCommand, describe_command, holds_up_moves, is_of_ssh,
 };
 use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::members::find_init_of;
@@ -361,6 +361,10 @@ impl Exec {
     async fn describe_replay(&self, turn: &TurnRecord) -> Result<Option<Incident>> {
         let (host, sandbox) = (&self.host, &self.sandbox);
         if is_file_tool(&self.request) {
+            // `tidepool ssh` repeats a key only to end a restored listener or SFTP server.
+            if self.request.stdin && is_of_ssh(&self.request.key) {
+                return Ok(None);
+            }
             return note_replayed_change(host, sandbox, turn)
                 .await
                 .map(|()| None);

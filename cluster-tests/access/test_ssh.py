@@ -140,7 +140,9 @@ def test_ports_are_forwarded_in_both_directions(member, box, start, tmp_path):
     def call(name, data):
         with socket.socket(socket.AF_UNIX) as connection:
             connection.connect(str(tmp_path / name))
-            connection.sendall(data)
+            # Even an empty write fails if `ssh` has refused the connection already.
+            if data:
+                connection.sendall(data)
             connection.shutdown(socket.SHUT_WR)
             return connection.makefile("rb").read()
 
@@ -244,11 +246,14 @@ def test_move_names_a_command_with_input_and_waits_for_no_idle_session(
     terminal.expect("42")
 
     # The checkpoint has a listener whose end the move has journaled.
-    terminal.process.kill()
+    terminal.type("exit 0")
+    assert terminal.process.wait() == 0
     wait_until("its commands end", lambda: member.ask(f"command list {box}") == [])
     member.ask(f"rollback {box} --to @{before_move}")
     member.attempt(f"ssh -n -R 9090:localhost:1 {box}.tidepool true")
-    assert not any(turn["masked"] for turn in member.ask(f"turn list {box}"))
+    turns = member.ask(f"turn list {box}")
+    told = [(turn["command"], turn.get("incidents")) for turn in turns]
+    assert not any(turn["masked"] for turn in turns), str(told)
 
 
 @long

@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
+use crate::sandbox::commands::is_of_ssh;
 use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::guard::TurnGuard;
 use crate::sandbox::members::INIT_TIME;
@@ -152,7 +153,9 @@ impl EndedCommand {
     async fn list_incidents(&self, troubles: &JobTroubles, has_succeeded: bool) -> Incidents {
         let frozen_ms = troubles.frozen_ms.max(self.ask_for_freezes().await);
         let mut incidents = troubles.incidents.clone();
-        incidents.extend(frozen_ms.map(|ms| Incident::of_freeze(ms, !has_succeeded)));
+        // `tidepool ssh` itself ends its helpers after a move.
+        let has_failed = !has_succeeded && !is_ssh_helper(&self.request);
+        incidents.extend(frozen_ms.map(|ms| Incident::of_freeze(ms, has_failed)));
         incidents
     }
 
@@ -217,4 +220,9 @@ fn is_repeatable(request: &ExecRequest) -> bool {
 
 pub(super) fn is_file_tool(request: &ExecRequest) -> bool {
     request.argv.iter().take(FILE_TOOL.len()).eq(FILE_TOOL)
+}
+
+/// Returns whether a command is the listener of `ssh -R`, or an SFTP server.
+pub(super) fn is_ssh_helper(request: &ExecRequest) -> bool {
+    is_file_tool(request) && request.stdin && is_of_ssh(&request.key)
 }

@@ -30,7 +30,7 @@ use tidepool_runtime::{
 };
 use tokio::sync::{MutexGuard, mpsc, watch};
 
-use self::ending::{EndedCommand, is_file_tool};
+use self::ending::{EndedCommand, is_file_tool, is_ssh_helper};
 pub(crate) use self::request::check_request;
 use self::request::{job_request, spawn_job};
 use crate::clock::now_ms;
@@ -42,7 +42,7 @@ use crate::operations::replays::{judge_replay, log_replay, note_replayed_change}
 use crate::operations::sleep::use_sandbox;
 use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::commands::{
-    MAX_COMMAND, MAX_RECORDED_COMMAND, RunningCommand, describe_command, holds_up_moves, is_of_ssh,
+    MAX_COMMAND, MAX_RECORDED_COMMAND, RunningCommand, describe_command, holds_up_moves,
 };
 use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::members::find_init_of;
@@ -362,7 +362,7 @@ impl Exec {
         let (host, sandbox) = (&self.host, &self.sandbox);
         if is_file_tool(&self.request) {
             // `tidepool ssh` repeats a key only to end a restored listener or SFTP server.
-            if self.request.stdin && is_of_ssh(&self.request.key) {
+            if is_ssh_helper(&self.request) {
                 return Ok(None);
             }
             return note_replayed_change(host, sandbox, turn)

@@ -34,7 +34,9 @@ pub(crate) async fn run_session(
     request: &mut ExecRequest,
     channel: &mut ClientChannel,
 ) -> Result<ExitStatus> {
-    while let Some(Input::Data(first)) = channel.input.recv().await {
+    // The first server waits for no request, so that a refusal comes at once.
+    let mut first = Bytes::new();
+    loop {
         *request = login.build_tool_request(&[SFTP]);
         let server = Server {
             login,
@@ -52,10 +54,13 @@ pub(crate) async fn run_session(
             Err(e) => return Err(e),
         }
         if has_input_ended {
-            break;
+            return Ok(SUCCESS);
         }
+        first = match channel.input.recv().await {
+            Some(Input::Data(piece)) => piece,
+            Some(Input::End) | None => return Ok(SUCCESS),
+        };
     }
-    Ok(SUCCESS)
 }
 
 /// One run of the server. It needs no greeting, so it can take up a session at any request.
@@ -73,7 +78,9 @@ impl Server<'_> {
         has_input_ended: &mut bool,
     ) -> Result<ExitStatus> {
         let (to_server, mut input) = unbounded_channel();
-        self.pass_piece(first, &to_server)?;
+        if !first.is_empty() {
+            self.pass_piece(first, &to_server)?;
+        }
         let command = Command::start(self.login, self.request).await?;
         let epoch = self.read_epoch().await?;
         let requests = async {

@@ -33,7 +33,8 @@ class Victim:
         return self.sandbox
 
 
-@pytest.fixture(params=["calm", "killed"])
+# Both forms make the same calls and checks, so the short run takes only the harder form.
+@pytest.fixture(params=["calm", "killed"] if os.environ.get("TIDEPOOL_LONG") else ["killed"])
 def create(request):
     def create_victim(template="small", timeout=3600, **options):
         sandbox = Sandbox.create(template, timeout, **options)

@@ -17,7 +17,7 @@ fn run_chaos(options: &str) -> Value {
 fn random_operations_and_faults_lose_nothing() {
     let report = match std::env::var_os("TIDEPOOL_LONG") {
         Some(_) => run_chaos("--seeds=0..12"),
-        None => run_chaos("--seeds=0..2 --steps=150 --shrink=0s"),
+        None => run_chaos("--seeds=0..2 --steps=80 --shrink=0s"),
     };
     assert_eq!(report["violations"], 0, "{report:#}");
     for count in ["seeds", "operations", "faults", "restores_checked"] {

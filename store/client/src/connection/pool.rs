@@ -202,8 +202,13 @@ impl ConnectionPool {
         let connecting = endpoint
             .connect_with(tls, addr, &self.server_name)
             .map_err(|e| {
+                let kind = match e {
+                    // This program is ending. Its caller may repeat the request on another host.
+                    quinn::ConnectError::EndpointStopping => ErrorKind::Unavailable,
+                    _ => ErrorKind::Invalid,
+                };
                 AttemptError::Final(ClientError::new(
-                    ErrorKind::Invalid,
+                    kind,
                     format!("cannot connect to store node {addr}: {e}"),
                 ))
             })?;

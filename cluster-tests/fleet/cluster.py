@@ -138,10 +138,15 @@ class Cluster:
         with self._daemons:
             if not self.living:
                 return
-            run_all(self.remove, [info["id"] for info in self.list_sandboxes()])
+            self._remove_sandboxes()
             run_all(self.start_host, self._addresses.keys() - self.living.keys(), 4)
-            instances = "*/state/run/sandboxes/*"
-            wait_until("no instance is left", lambda: not any(self.directory.glob(instances)))
+            # After an error, creations may still be under way.
+            wait_until("no instance is left", self._remove_sandboxes)
+
+    def _remove_sandboxes(self) -> bool:
+        """Returns whether the instances of all hosts are gone."""
+        run_all(self.remove, [info["id"] for info in self.list_sandboxes()])
+        return not any(self.directory.glob("*/state/run/sandboxes/*"))
 
 
 @contextmanager
@@ -159,5 +164,9 @@ def run_cluster(cluster: C, root: Path, hosts: int) -> Iterator[C]:
         wait_until("the image is fetched", lambda: all((at / "complete").exists() for at in images))
         say(f"{hosts} hosts are ready")
         yield cluster
+    except BenchError as error:
+        # A failure of the cleanup would hide this cause.
+        say(f"cleaning up after an error: {error}")
+        raise
     finally:
         cluster.close()

@@ -2,11 +2,12 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use tidepool_cluster_tests::counter::{ask_counter, start_counter};
-use tidepool_cluster_tests::output::id_of;
+use tidepool_cluster_tests::output::{EXIT_UNAVAILABLE, id_of};
 use tidepool_cluster_tests::release::Release;
-use tidepool_cluster_tests::{Fleet, TestHost, run_command, wait_until};
+use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, run_command, wait_until};
 
 use super::{host_of, send_signal};
 
@@ -92,6 +93,55 @@ fn frozen_disk_costs_only_its_own_host_and_an_outdated_one_is_named() {
         "{log}"
     );
     assert!(!log.contains("panicked"), "{log}");
+}
+
+/// A runc that stops a daemon after a creation, if a file beside it has that daemon's pid.
+const STOPPING_RUNC: &str = r#"#!/bin/sh
+PATH="${TIDEPOOL_CACHE:-$HOME/.cache/tidepool}/runc:$PATH"
+"${TIDEPOOL_RUNC:-runc}" "$@" || exit
+case " $* " in *' create '*)
+    [ ! -e "$0.pid" ] || { kill -STOP "$(cat "$0.pid")"; rm "$0.pid"; }
+esac
+"#;
+
+#[test]
+fn creation_and_fork_can_be_repeated_if_their_host_loses_its_lease_during_the_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let runc = dir.path().join("runc");
+    fs::write(&runc, STOPPING_RUNC).unwrap();
+    run_command("chmod", &[Path::new("+x"), &runc]);
+    let fleet = Fleet::with_options(3, |i| {
+        let spares = "--without-shortcut=spare-containers";
+        match i {
+            1 => vec!["--runc".into(), runc.clone().into(), spares.into()],
+            _ => Vec::new(),
+        }
+    });
+    let (other, host) = (fleet.host(0), fleet.host(1));
+    let interrupt = |line: &str, name: &str| {
+        fs::write(runc.with_extension("pid"), host.daemon_pid().to_string()).unwrap();
+        let mut command = host.command(line.split(' ').chain(["--host=host-1"]));
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let command = command.spawn().unwrap();
+        wait_until("the daemon stops", || !runc.with_extension("pid").exists());
+        wait_for_state(other, 1, "lost");
+        send_signal("-CONT", host.daemon_pid());
+        let has_succeeded = |output: CommandOutput| {
+            assert!([0, EXIT_UNAVAILABLE].contains(&output.code), "{output:?}");
+            output.code == 0
+        };
+        // A client that knows only a socket does not repeat its request.
+        has_succeeded(CommandOutput::wait_for(command));
+        wait_until("it succeeds", || has_succeeded(other.cli(line.split(' '))));
+        other.exec(name, "true");
+        wait_for_state(other, 1, "active");
+    };
+    interrupt("sandbox create a --image small --key k", "a");
+    let create = "sandbox create parent --image small --key k --host host-1";
+    wait_until("it has a lease", || host.cli(create.split(' ')).code == 0);
+    interrupt("fork parent child --key k", "child");
+    let log = host.log();
+    assert!(!log.contains("cannot start init: timed out"), "{log}");
 }
 
 #[test]

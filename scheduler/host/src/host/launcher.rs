@@ -21,6 +21,7 @@ use crate::egress::Past;
 use crate::egress::trust::install_authority;
 use crate::error::{HostError, Result};
 use crate::host::e2b::{open_envd_port, wants_boot_id};
+use crate::host::lapses::start_under_lease;
 use crate::host::ready::ReadyInstances;
 use crate::key::{SERVICE_JOB, is_file_job};
 use crate::progress::Reporter;
@@ -99,6 +100,18 @@ impl Launcher {
     /// none of its programs runs.
     #[tracing::instrument(level = "debug", skip_all)]
     pub(crate) async fn start_staged(
+        &self,
+        sandbox: &Arc<Sandbox>,
+        epoch: Epoch,
+        manifest: &Manifest,
+        (staged, paused_ms): (Box<dyn Staged>, Option<u64>),
+        report: &Reporter,
+    ) -> Result<RunningSandbox> {
+        let start = self.launch_staged(sandbox, epoch, manifest, (staged, paused_ms), report);
+        start_under_lease(&self.context, sandbox, Box::pin(start)).await
+    }
+
+    async fn launch_staged(
         &self,
         sandbox: &Arc<Sandbox>,
         epoch: Epoch,

@@ -10,6 +10,7 @@
 //! | [`Locator`] | finds the host that answers for a sandbox |
 
 mod e2b;
+pub(crate) mod lapses;
 pub(crate) mod launcher;
 pub(crate) mod listing;
 pub(crate) mod locator;

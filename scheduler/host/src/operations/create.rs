@@ -24,6 +24,7 @@ use crate::clock::now_ms;
 use crate::egress::model_servers::ModelGrants;
 use crate::error::{HostError, Result, chain};
 use crate::host::Host;
+use crate::host::lapses::start_under_lease;
 use crate::models::list_variables;
 use crate::operations::attach::{self, Attachments};
 use crate::operations::egress::apply_policy;
@@ -113,7 +114,7 @@ pub(crate) async fn create_sandbox(
     };
     let mut state = sandbox.lock_turn_state().await;
     let mut warnings = Vec::new();
-    let started = async {
+    let start = Box::pin(async {
         let epoch = state.epoch;
         let running = match &mut attachments {
             Some(mounts) => Box::pin(mounts.start(host, &sandbox, epoch, &report)).await,
@@ -128,6 +129,11 @@ pub(crate) async fn create_sandbox(
         if !sandbox.record.spec.ulimits.is_empty() {
             warnings = list_differences(&running.init, &[]).await?;
         }
+        Ok(())
+    });
+    let started = start_under_lease(host, &sandbox, start).await;
+    let committed = async {
+        started?;
         host.publish_running(&sandbox, &state).await;
         let creation = FinishedCommand {
             // The programs of a group run already, and may hold what no dump can keep.
@@ -140,7 +146,7 @@ pub(crate) async fn create_sandbox(
             .end_turn(&mut state, creation, None)
             .await
     };
-    if let Err(e) = started.await {
+    if let Err(e) = committed.await {
         discard_sandbox(host, &sandbox, &mut state).await;
         return Err(e.context(format!("creating {name}")));
     }

@@ -65,6 +65,13 @@ impl HostLease {
         now() < self.memory.end()
     }
 
+    /// Returns a number that changes whenever the guard freezes something, or `None` without a
+    /// valid lease.
+    pub(crate) fn find_period(&self) -> Option<u64> {
+        let noted = self.lock_freezes().taken_note_bytes;
+        self.is_valid().then_some(noted)
+    }
+
     /// Locks the freezes, and brings them up to date.
     fn lock_freezes(&self) -> MutexGuard<'_, Freezes> {
         let mut freezes = self.freezes.lock();
@@ -143,6 +150,20 @@ impl HostLease {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn period_outlasts_a_renewal_and_ends_with_a_freeze() {
+        let lease = HostLease::new().unwrap();
+        let renew = || lease.memory.set_end(now() + Duration::from_secs(600));
+        assert_eq!(lease.find_period(), None);
+        renew().unwrap();
+        let period = lease.find_period().unwrap();
+        renew().unwrap();
+        assert_eq!(lease.find_period(), Some(period));
+        lease.memory.note_frozen("host-1/a-1").unwrap();
+        assert!(lease.release_held(|_| ()));
+        assert_ne!(lease.find_period().unwrap(), period);
+    }
 
     #[tokio::test]
     async fn held_sandbox_is_thawed_only_with_a_lease_and_without_a_lock() {

@@ -232,7 +232,7 @@ def main() -> int:
         print(f"{name:32}{value}")
     if options.json:
         sizes = {"sandboxes": options.sandboxes, "hosts": options.hosts}
-        sizes["network"] = not options.no_network
+        sizes |= {"network": not options.no_network, "ray": options.ray}
         print(json.dumps({**figures, **sizes, "errors": errors}))
     return 1 if errors else 0
 

@@ -88,6 +88,8 @@ def fill_in_figures(output: str) -> None:
         raise ManualError(f"this run has the scale {result['scale']}, and the page needs 1")
     if result.get("workspace_files_large", 50_000) != 50_000:
         raise ManualError("this run has --workspace-files, and the page needs the default")
+    if result.get("network") is False or result.get("ray"):
+        raise ManualError("this run has --no-network or --ray, and the tables need the default")
     page = ROOT / "docs/benchmarks.md"
     measured = find_measured_rows(page.read_text(), result)
     if not measured:

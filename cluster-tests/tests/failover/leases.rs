@@ -126,13 +126,13 @@ fn creation_and_fork_can_be_repeated_if_their_host_loses_its_lease_during_the_st
         wait_until("the daemon stops", || !runc.with_extension("pid").exists());
         wait_for_state(other, 1, "lost");
         send_signal("-CONT", host.daemon_pid());
-        let has_succeeded = |output: CommandOutput| {
+        let check_outcome = |output: CommandOutput| {
             assert!([0, EXIT_UNAVAILABLE].contains(&output.code), "{output:?}");
             output.code == 0
         };
         // A client that knows only a socket does not repeat its request.
-        has_succeeded(CommandOutput::wait_for(command));
-        wait_until("it succeeds", || has_succeeded(other.cli(line.split(' '))));
+        check_outcome(CommandOutput::wait_for(command));
+        wait_until("it succeeds", || check_outcome(other.cli(line.split(' '))));
         other.exec(name, "true");
         wait_for_state(other, 1, "active");
     };

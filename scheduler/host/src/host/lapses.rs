@@ -5,12 +5,33 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tidepool_proto::{ErrorKind, ErrorReason};
+use tidepool_runtime::SandboxName;
 
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
 use crate::sandbox::Sandbox;
 
 const LEASE_POLL: Duration = Duration::from_millis(100);
+
+/// Runs `start` to its end. From the moment at which `is_doomed` holds, the instance is killed again
+/// and again, since each further step may bring new processes. Also returns whether it was killed.
+pub(crate) async fn kill_if_doomed<T>(
+    host: &HostContext,
+    name: &SandboxName,
+    mut start: impl Future<Output = T> + Unpin,
+    is_doomed: impl Fn() -> bool,
+) -> (T, bool) {
+    let mut is_killed = false;
+    loop {
+        if let Ok(started) = tokio::time::timeout(LEASE_POLL, &mut start).await {
+            return (started, is_killed);
+        }
+        if is_killed || is_doomed() {
+            is_killed = true;
+            drop(host.backends.resources.kill(name).await);
+        }
+    }
+}
 
 /// Runs `start`, which must commit no turn. After an error, the caller ends the instance.
 ///
@@ -22,23 +43,14 @@ const LEASE_POLL: Duration = Duration::from_millis(100);
 pub(crate) async fn start_under_lease<T>(
     host: &HostContext,
     sandbox: &Sandbox,
-    mut start: impl Future<Output = Result<T>> + Unpin,
+    start: impl Future<Output = Result<T>> + Unpin,
 ) -> Result<T> {
     let Some(lease) = &host.lease else {
         return start.await;
     };
     let (name, period) = (sandbox.instance_name()?, lease.find_period());
-    let mut is_killed = false;
-    let started = loop {
-        if let Ok(started) = tokio::time::timeout(LEASE_POLL, &mut start).await {
-            break started;
-        }
-        // Each further step of the start may bring new processes.
-        if lease.is_registering.load(Ordering::Acquire) {
-            is_killed = true;
-            drop(host.backends.resources.kill(&name).await);
-        }
-    };
+    let is_lost = || lease.is_registering.load(Ordering::Acquire);
+    let (started, is_killed) = kill_if_doomed(host, &name, start, is_lost).await;
     let has_lapsed = period.is_none() || period != lease.find_period();
     let cause = match started {
         Ok(_) if is_killed => None,

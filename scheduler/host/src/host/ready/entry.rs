@@ -17,11 +17,10 @@ use crate::backend::{Launch, RestoredAhead};
 use crate::context::HostContext;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{HostError, Result};
+use crate::host::lapses::kill_if_doomed;
 use crate::metrics::METRICS;
 use crate::state::lease::PauseMark;
 use crate::state::room::ReadyMemory;
-
-const LEASE_POLL: Duration = Duration::from_millis(100);
 
 pub(super) struct Entry {
     pub(super) order: Order,
@@ -197,7 +196,7 @@ impl Entry {
             is_new_fork: false,
             pristine: None,
         };
-        let mut restore = host
+        let restore = host
             .backends
             .choose(&kind.spec)?
             .restore_ahead(manifest, &launch);
@@ -206,17 +205,12 @@ impl Entry {
         };
         let mark = lease.mark_paused(self.name.as_str());
         *self.mark.lock() = Some(mark.clone());
-        let mut has_lapsed = false;
-        loop {
-            let restored = tokio::time::timeout(LEASE_POLL, &mut restore).await;
-            has_lapsed |= lease.may_have_frozen(&mark);
-            match (restored, has_lapsed) {
-                (Ok(restored), false) => return restored,
-                (Ok(_), true) => return Err(HostError::failed("the host's lease has lapsed")),
-                (Err(_), true) => drop(host.backends.resources.kill(&self.name).await),
-                (Err(_), false) => {}
-            }
+        let has_lapsed = || lease.may_have_frozen(&mark);
+        let (restored, is_killed) = kill_if_doomed(host, &self.name, restore, has_lapsed).await;
+        if is_killed || has_lapsed() {
+            return Err(HostError::failed("the host's lease has lapsed"));
         }
+        restored
     }
 
     /// Removes the instance, unless a sandbox has kept it.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tidepool_host_client::{HostClient, Tunnel, calls, generate_key, outlast_failover, read_start};
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::ExecRequest;
-use tidepool_proto::api::files::{FILE_TOOL, FileKind, FileQuery};
+use tidepool_proto::api::files::{FILE_TOOL, FileKind, FileQuery, SSH_KEY_PREFIX};
 
 use crate::Result;
 
@@ -75,7 +75,7 @@ impl Login {
             user: self.user.clone(),
             service: self.to.service.clone(),
             stdin: true,
-            key: format!("ssh-{}", generate_key()),
+            key: format!("{SSH_KEY_PREFIX}{}", generate_key()),
             ..ExecRequest::default()
         }
     }

@@ -11,10 +11,13 @@ use crate::error::ErrorKind;
 /// The command that carries out file requests inside every sandbox.
 pub const FILE_TOOL: [&str; 2] = ["/.tidepool/init", "files"];
 
+/// The start of each key that `tidepool ssh` chooses for a command.
+pub const SSH_KEY_PREFIX: &str = "ssh-";
+
 /// Words a command line for people: the commands that `tidepool ssh` runs by itself get names.
 pub fn name_command(line: &str, key: &str) -> String {
     let arguments = line.strip_prefix(&FILE_TOOL.join(" "));
-    let arguments = arguments.filter(|_| key.starts_with("ssh-"));
+    let arguments = arguments.filter(|_| key.starts_with(SSH_KEY_PREFIX));
     match Vec::from_iter(arguments.unwrap_or_default().split_whitespace())[..] {
         ["sftp"] => "(SFTP session)".into(),
         ["stat", "/"] => "(change by scp or SFTP)".into(),

@@ -14,6 +14,7 @@ use crate::operations::give_up::{Processes, finish_model_requests, keep_instance
 use crate::operations::quotas::QuotaShare;
 use crate::operations::restore::Restore;
 use crate::operations::restore::incidents::Occasion;
+use crate::sandbox::commands::is_of_ssh;
 use crate::sandbox::limits::{check_cpu_shares, read_limits, set_limits};
 use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{Sandbox, TurnState};
@@ -160,8 +161,11 @@ pub(crate) fn check_no_input(sandbox: &Sandbox) -> Result<()> {
     let Some(command) = commands.iter().find(|command| command.is_interactive) else {
         return Ok(());
     };
-    let is_of_ssh = command.key.starts_with("ssh-");
-    let session = if is_of_ssh { "the SSH session of " } else { "" };
+    let session = if is_of_ssh(&command.key) {
+        "the SSH session of "
+    } else {
+        ""
+    };
     Err(HostError::conflict(format!(
         "the disk of {} cannot grow while a command has a terminal or input; \
          end {session}`{}` first",

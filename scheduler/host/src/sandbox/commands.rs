@@ -2,7 +2,7 @@
 //! entries; requests for input and listings read them, and a move waits for the interactive ones.
 
 use parking_lot::{Mutex, MutexGuard};
-use tidepool_proto::api::files::{FILE_TOOL, name_command};
+use tidepool_proto::api::files::{FILE_TOOL, SSH_KEY_PREFIX, name_command};
 use tidepool_proto::api::*;
 use tidepool_proto::turn::RequestDigest;
 use tidepool_runtime::{JobControl, JobRequest};
@@ -39,7 +39,7 @@ pub(crate) fn describe_request(service: Option<String>, job: JobRequest) -> Exec
 
 /// Returns whether `tidepool ssh` has chosen the key of a command.
 pub(crate) fn is_of_ssh(key: &str) -> bool {
-    key.starts_with("ssh-")
+    key.starts_with(SSH_KEY_PREFIX)
 }
 
 /// Returns whether a move has to wait for the end of a command. `tidepool ssh` attaches its

@@ -13,7 +13,7 @@ use crate::sandbox::Sandbox;
 
 const LEASE_POLL: Duration = Duration::from_millis(100);
 
-/// Runs `start` to its end. From the moment at which `is_doomed` holds, the instance is killed again
+/// Runs `start` to its end. Once `is_doomed` has held, the instance is killed again
 /// and again, since each further step may bring new processes. Also returns whether it was killed.
 pub(crate) async fn kill_if_doomed<T>(
     host: &HostContext,

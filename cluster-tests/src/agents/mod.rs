@@ -1,4 +1,4 @@
-//! Agents inside sandboxes, for `tests/agents.rs` and `turns-bench`: how each is started, its
+//! Agents inside sandboxes, for `tests/agents.rs` and `bench/turns`: how each is started, its
 //! [`Task`], and the [`ScriptedModel`] that dictates the task.
 
 mod model;

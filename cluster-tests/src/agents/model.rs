@@ -1,4 +1,4 @@
-//! The scripted model, served from the process of `tests/agents.rs` or `turns-bench`.
+//! The scripted model, served from the process of `tests/agents.rs` or `bench/turns`.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};

@@ -1,5 +1,5 @@
 //! Tasks of ten steps, whose log shows every step that was lost or ran twice. The scripted model
-//! dictates them to the agents of `tests/agents.rs` and `turns-bench`.
+//! dictates them to the agents of `tests/agents.rs` and `bench/turns`.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

@@ -10,7 +10,7 @@ from typing import Any
 
 from markdown import ROOT, ManualError
 
-RATIOS = runpy.run_path(str(ROOT / "cluster-tests/checkpoint-bench/figures.py"))["RATIOS"]
+RATIOS = runpy.run_path(str(ROOT / "cluster-tests/bench/checkpoint/figures.py"))["RATIOS"]
 
 # The label, the figure and its field.
 PLAIN_CELLS = 3

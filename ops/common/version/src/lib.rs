@@ -12,7 +12,7 @@ use proc_macro::TokenStream;
 /// Expands to the version and the commit, such as `"0.4.0 (1a2b3c4d)"`.
 #[proc_macro]
 pub fn version(_: TokenStream) -> TokenStream {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
     let commit = commit::find_commit(&root).unwrap_or_else(|| "unknown commit".into());
     let text = format!("{} ({commit})", env!("CARGO_PKG_VERSION"));
     // Cargo watches included files. Unused constants do not reach the binary.

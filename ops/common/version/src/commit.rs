@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// `git archive` writes the commit into this file, as `.gitattributes` asks.
-const STAMP: &str = "ops/version/COMMIT";
+const STAMP: &str = "ops/common/version/COMMIT";
 const DIGITS: usize = 8;
 
 /// Returns the first digits of the commit of the tree at `root`.

@@ -9,7 +9,7 @@ from daemons import run_host
 from machine import BenchError, flush_disk, now_ms
 from part import Part
 
-SHOP = Path(__file__).resolve().parents[1] / "tests/groups"
+SHOP = Path(__file__).resolve().parents[2] / "tests/groups"
 PGBENCH_SCALE = 10
 
 

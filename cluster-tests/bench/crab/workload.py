@@ -12,7 +12,7 @@ from pathlib import Path
 
 from machine import BenchError
 
-OPS = Path(__file__).resolve().parents[2] / "ops"
+OPS = Path(__file__).resolve().parents[3] / "ops"
 CACHE = Path(os.environ.get("TIDEPOOL_CACHE") or Path.home() / ".cache/tidepool")
 LATENCIES_S = (2, 10)
 PYTEST = "python3 -m pytest -q -p no:cacheprovider"

@@ -23,9 +23,9 @@ fn run_script(dir: &Path, script: &str) -> String {
 fn checkouts_and_archives_know_their_commit_and_a_bare_copy_claims_none() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path();
-    let attributes = include_str!("../../../.gitattributes");
+    let attributes = include_str!("../../../../.gitattributes");
     std::fs::write(root.join(".gitattributes"), attributes).unwrap();
-    let start = "mkdir -p ops/version; echo '$Format:%H$' >ops/version/COMMIT; git init; git add .";
+    let start = "mkdir -p ops/common/version; echo '$Format:%H$' >ops/common/version/COMMIT; git init; git add .";
     run_script(root, start);
     let first = run_script(root, COMMIT);
     let derive = "mkdir archive copy; git archive HEAD | tar -xC archive; cp -r ops copy

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from machine import run
 
-OPS = Path(__file__).resolve().parents[2] / "ops"
+OPS = Path(__file__).resolve().parents[3] / "ops"
 EARLIER_RELEASE = "38eb4a7d"
 BUILD_CHECKOUT = """. "$0/lib.sh"; cd "$TIDEPOOL_ROOT"; claim_target_dir
     cargo build --quiet --workspace --bin tidepool-host --bin tidepool-store >&2

@@ -110,7 +110,7 @@ from options import choose_from, choose_programs, find_directory
 from part import QUICK_ROUNDS_FACTOR, Part
 from workload import build_root
 
-OPS = Path(__file__).resolve().parents[2] / "ops"
+OPS = Path(__file__).resolve().parents[3] / "ops"
 EARLIER_RELEASE = "b337477"
 PARTS = ["small", "1gib", "durable", "fork", "forks", "create", "image", "upload", "idle"]
 PARTS += ["untouched", "workspace", "group", "delay", "ready"]

@@ -8,13 +8,34 @@ TIDEPOOL_ROOT="$(dirname "$TIDEPOOL_OPS")"
 export TIDEPOOL_OPS TIDEPOOL_ROOT
 
 export TIDEPOOL_CACHE="${TIDEPOOL_CACHE:-$HOME/.cache/tidepool}"
-export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$TIDEPOOL_CACHE/target}"
+
+# Prints the checkout whose crates a target directory holds, if that checkout still exists.
+find_target_owner() {
+    local owner
+    { read -r owner <"$1/tidepool-checkout"; } 2>/dev/null || return 0
+    [ ! -e "$owner/Cargo.toml" ] || printf '%s\n' "$owner"
+}
+
+# The first checkout builds in `target`. Each further one, such as that of CI, has its own directory.
+choose_target_dir() {
+    local first="$TIDEPOOL_CACHE/target" own owner
+    own="$TIDEPOOL_CACHE/checkouts/$(sha256sum <<<"$TIDEPOOL_ROOT" | cut -c 1-12)"
+    owner="$(find_target_owner "$first")"
+    if [ ! -d "$own" ] && [ "${owner:-$TIDEPOOL_ROOT}" = "$TIDEPOOL_ROOT" ]; then own="$first"; fi
+    printf '%s\n' "$own"
+}
+
+# A user's own directory counts. A directory in the cache may be inherited from another checkout.
+case "${CARGO_TARGET_DIR:-}" in
+    '' | "$TIDEPOOL_CACHE"/target | "$TIDEPOOL_CACHE"/checkouts/*) CARGO_TARGET_DIR="$(choose_target_dir)" ;;
+esac
+export CARGO_TARGET_DIR
 export DEBIAN_FRONTEND=noninteractive
 # The daemons of tests, benches and demos pull no images.
 export TIDEPOOL_REGISTRIES="${TIDEPOOL_REGISTRIES:-none}"
 
 # The commit from which the upgrade tests start.
-export LAST_RELEASE=38eb4a7d
+export LAST_RELEASE=e81ee169
 
 # RocksDB as ops/lib/build-rocksdb compiles it, one directory for each version.
 rocksdb_version="$(sed -n '/^name = "librocksdb-sys"$/{n;s/^version = "\(.*\)"$/\1/p}' "$TIDEPOOL_ROOT/Cargo.lock")"
@@ -23,6 +44,14 @@ export ROCKSDB_LIB_DIR="$TIDEPOOL_CACHE/rocksdb/$rocksdb_version" ROCKSDB_STATIC
 # Tools installed by rustup are not on the path of a fresh shell, nor are the system's on that of a non-login root.
 case ":$PATH:" in *":$HOME/.cargo/bin:"*) ;; *) PATH="$HOME/.cargo/bin:$PATH" ;; esac
 case ":$PATH:" in *":/usr/sbin:"*) ;; *) PATH="$PATH:/usr/local/sbin:/usr/sbin:/sbin" ;; esac
+# A user's active Python environment may be too old or lack pip, so scripts search it last.
+if [ "${#BASH_SOURCE[@]}" -gt 1 ]; then
+    for environment in "${VIRTUAL_ENV:-}" "${CONDA_PREFIX:-}"; do
+        [[ -n "$environment" && ":$PATH:" == *":$environment/bin:"* ]] || continue
+        PATH=":$PATH:" && PATH="${PATH//":$environment/bin:"/:}" && PATH="${PATH#:}$environment/bin"
+    done
+    unset environment VIRTUAL_ENV CONDA_PREFIX PIP_REQUIRE_VIRTUALENV
+fi
 export PATH
 
 # Progress goes to stderr: stdout belongs to data.
@@ -34,30 +63,80 @@ die() {
 }
 have() { command -v "$1" >/dev/null 2>&1; }
 
-# Removes what another checkout has built in the shared target directory; dependencies stay. Cargo compares the times
+# Prints the first python3 that has pip. Environments that uv makes have none.
+find_python_with_pip() {
+    local python
+    while read -r python; do
+        if "$python" -m pip --version >/dev/null 2>&1; then printf '%s\n' "$python" && return 0; fi
+    done < <(type -ap python3)
+    return 1
+}
+
+run_pip() {
+    local python
+    python="$(find_python_with_pip)" || die "no python3 has pip: install python3-pip, as ops/setup does"
+    "$python" -m pip --disable-pip-version-check "$@"
+}
+
+# Lets rustup use the Rust of rust-toolchain.toml in every directory. If rustup cannot get that
+# version, its default serves.
+choose_rust() {
+    local pinned
+    have rustup && [ -z "${RUSTUP_TOOLCHAIN:-}" ] || return 0
+    pinned="$(sed -n 's/^channel = "\(.*\)"$/\1/p' "$TIDEPOOL_ROOT/rust-toolchain.toml")"
+    if rustup run "$pinned" rustc --version >/dev/null 2>&1 ||
+        rustup toolchain install --no-self-update --profile minimal --component clippy,rustfmt "$pinned" >&2; then
+        export RUSTUP_TOOLCHAIN="$pinned"
+    else
+        RUSTUP_TOOLCHAIN="$(rustup default | cut -d ' ' -f 1)"
+        export RUSTUP_TOOLCHAIN
+        warn "rustup cannot install the tested Rust $pinned, so $RUSTUP_TOOLCHAIN is used"
+    fi
+}
+
+# Gives a further checkout the compiled dependencies of the first, and deletes the directories of
+# checkouts that are gone.
+seed_target_dir() {
+    local other first="$TIDEPOOL_CACHE/target/debug"
+    for other in "$TIDEPOOL_CACHE"/checkouts/*/tidepool-checkout; do
+        [ ! -f "$other" ] || [ -n "$(find_target_owner "${other%/*}")" ] || rm -rf "${other%/*}"
+    done
+    [[ "$CARGO_TARGET_DIR" == "$TIDEPOOL_CACHE"/checkouts/* && -d "$first" ]] && have rsync || return 0
+    mkdir -p "$CARGO_TARGET_DIR"
+    # Cargo holds this lock while it builds.
+    flock "$first/.cargo-lock" rsync --archive --hard-links --exclude '*tidepool[-_]*' \
+        --include '/debug/'{.fingerprint,build,deps} --exclude '/debug/*' "$first" "$CARGO_TARGET_DIR"
+}
+
+# Removes what another checkout has built in this target directory; dependencies stay. Cargo compares the times
 # of files, not their places, so it would take that checkout's newer programs for ours.
 claim_target_dir() {
-    local profile owner="$CARGO_TARGET_DIR/tidepool-checkout" manifest="--manifest-path=$TIDEPOOL_ROOT/Cargo.toml"
-    if [ -f "$owner" ] && [ "$(<"$owner")" = "$TIDEPOOL_ROOT" ]; then return 0; fi
+    local profile manifest="--manifest-path=$TIDEPOOL_ROOT/Cargo.toml"
+    [ "$(find_target_owner "$CARGO_TARGET_DIR")" != "$TIDEPOOL_ROOT" ] || return 0
+    seed_target_dir || return 1
     for profile in dev release; do
         cargo tree --quiet "$manifest" --workspace --depth 0 --prefix none | awk 'NF {print "--package=" $1}' |
             xargs --no-run-if-empty cargo clean --quiet --profile "$profile" "$manifest" || return 1
     done
-    mkdir -p "$CARGO_TARGET_DIR" && printf '%s\n' "$TIDEPOOL_ROOT" >"$owner"
+    mkdir -p "$CARGO_TARGET_DIR" && printf '%s\n' "$TIDEPOOL_ROOT" >"$CARGO_TARGET_DIR/tidepool-checkout"
 }
 
-# run_nextest OPTION...: runs the workspace's tests.
+# Does all that has to precede a call of cargo that compiles. It needs no root.
+prepare_build() {
+    choose_rust && "$TIDEPOOL_OPS/lib/build-rocksdb" && claim_target_dir
+}
+
+# run_nextest run|list OPTION...: runs or lists the workspace's tests.
 run_nextest() {
-    local tools
-    tools="$("$TIDEPOOL_OPS/linters/install")" || return 1
-    # Only nextest comes from there: the linters' Python must not become that of the tests.
-    env -u TIDEPOOL_TOKEN -u TIDEPOOL_TEAM "$(PATH="$tools" command -v cargo-nextest)" nextest run --workspace "$@"
+    local nextest
+    nextest="$("$TIDEPOOL_OPS/linters/install" cargo-nextest)" || return 1
+    env -u TIDEPOOL_TOKEN -u TIDEPOOL_TEAM "$nextest" nextest "$@"
 }
 
 # version_at_least HAVE WANT: compares dotted versions numerically.
 version_at_least() { [ "$(printf '%s\n%s\n' "$2" "$1" | sort -V | head -n 1)" = "$2" ]; }
 
-# Prints the oldest version of Rust that builds Tidepool. It is the version that continuous integration uses.
+# Prints the oldest version of Rust that builds Tidepool. rust-toolchain.toml pins the same version.
 promised_rust() { sed -n 's/^rust-version = "\(.*\)"$/\1/p' "$TIDEPOOL_ROOT/Cargo.toml"; }
 
 # check_criu PROGRAM: prints its version. If it cannot be used, prints the reason and fails.

@@ -33,8 +33,7 @@ class Victim:
         return self.sandbox
 
 
-# Both forms make the same calls and checks, so the short run takes only the harder form.
-@pytest.fixture(params=["calm", "killed"] if os.environ.get("TIDEPOOL_LONG") else ["killed"])
+@pytest.fixture(params=["calm", "killed"])
 def create(request):
     def create_victim(template="small", timeout=3600, **options):
         sandbox = Sandbox.create(template, timeout, **options)

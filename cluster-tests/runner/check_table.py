@@ -1,0 +1,101 @@
+"""The lint `subjects`: holds cluster-tests/subjects.toml against the tests that nextest lists."""
+
+import json
+import re
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from shell import read_output
+from table import ROOT, Table, read_table
+
+# The table has no record of a long run before this release.
+FIRST_RECORDED_RELEASE = "0.6.0"
+
+# A test, as the id of its binary and its name.
+Test = tuple[str, str]
+
+
+def parse_version(text: str) -> list[int]:
+    return [int(number) for number in text.split(".")]
+
+
+def find_wrong_entries(table: Table, last_release: str) -> Iterator[str]:
+    for subject in table.subjects:
+        for name in {*subject.needs, *subject.short_needs, *subject.long_needs} - {*table.needs}:
+            yield f"{subject.name}: there is no need {name}"
+        for pattern in subject.paths:
+            if not any(ROOT.glob(pattern)):
+                yield f"{subject.name}: the path {pattern} matches nothing"
+        if subject.has_ordinary_form and not 1 <= len([*subject.short, *subject.short_steps]) <= 3:
+            yield f"{subject.name}: a short list has one to three entries"
+        passed = subject.long_passed or FIRST_RECORDED_RELEASE
+        if parse_version(passed) < parse_version(last_release):
+            command = f"ops/test --long {subject.name}"
+            yield f"{subject.name}: run {command}, and write the version into long_passed"
+
+
+def find_wrong_filters(
+    table: Table, tests: Mapping[Test, bool], matches: Mapping[str, set[Test]]
+) -> Iterator[str]:
+    """`tests` tells whether each test is ignored. `matches` has the tests of each filter."""
+    for text, matched in matches.items():
+        if not matched:
+            yield f"this filter matches no test: {text}"
+    owners = Counter(test for s in table.subjects if s.tests for test in matches[s.tests])
+    for test in tests:
+        if owners[test] != 1:
+            yield f"{' '.join(test)} has {owners[test]} subjects, but needs exactly one"
+    for subject in table.subjects:
+        for name in subject.short:
+            named = [test for test in tests if test[1] == name]
+            if len(named) != 1 or named[0] not in matches[subject.tests] or tests[named[0]]:
+                yield f"{subject.name}: {name} is not one ordinary test of this subject"
+
+
+def list_matches(filters: list[str]) -> tuple[dict[Test, bool], dict[str, set[Test]]]:
+    tests: dict[Test, bool] = {}
+    matches: dict[str, set[Test]] = {}
+    with tempfile.TemporaryDirectory() as directory:
+        # With these two files, nextest does not call cargo for each filter.
+        binaries, metadata = Path(directory, "binaries"), Path(directory, "metadata")
+        listing = 'run_nextest list --message-format=json "$@"'
+        binaries.write_text(read_output(listing, "--workspace", "--list-type=binaries-only"))
+        metadata.write_text(read_output("cargo metadata --format-version=1 --all-features"))
+        options = [f"--binaries-metadata={binaries}", f"--cargo-metadata={metadata}"]
+        for text in ["all()", *filters]:
+            output = read_output(listing, *options, "--run-ignored=all", f"--filterset={text}")
+            cases = {
+                (binary, name): case
+                for binary, suite in json.loads(output)["rust-suites"].items()
+                for name, case in suite["testcases"].items()
+            }
+            tests |= {test: case["ignored"] for test, case in cases.items()}
+            matches[text] = {t for t, c in cases.items() if c["filter-match"]["status"] == "matches"}
+    return tests, matches
+
+
+def find_last_release() -> str:
+    """Looks up the version of `LAST_RELEASE` in the manual's table of releases."""
+    commit = read_output('echo "$LAST_RELEASE"').strip()
+    row = re.search(rf"^\| ([0-9.]+) \| {commit} ", (ROOT / "docs/upgrades.md").read_text(), re.M)
+    if row is None:
+        sys.exit(f"error: the releases of docs/upgrades.md lack the commit {commit}")
+    return row[1]
+
+
+def main() -> int:
+    table = read_table()
+    filters = [table.slow, *(s.tests for s in table.subjects)]
+    filters += [need.only for need in table.needs.values()]
+    faults = [*find_wrong_entries(table, find_last_release())]
+    faults += find_wrong_filters(table, *list_matches([text for text in filters if text]))
+    for fault in faults:
+        print(f"error: cluster-tests/subjects.toml: {fault}", file=sys.stderr)
+    return 1 if faults else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -199,6 +199,9 @@ list_apt_mirrors() {
         done | grep -E '^https?://'
 }
 
+# Prints Debian's main mirror, which is the default of debootstrap.
+find_main_mirror() { sed -n 's/^DEF_MIRROR="\(.*\)"$/\1/p' "$(command -v debootstrap)"; }
+
 # Prints the address of a mirror of Debian. It also has to have other suites than this machine's.
 apt_mirror() {
     local code mirror="${TIDEPOOL_DEBIAN_MIRROR:-}"
@@ -208,8 +211,8 @@ apt_mirror() {
         mirror="$(list_apt_mirrors "$code-updates" || list_apt_mirrors "$code" || true)"
     fi
     if [ -z "$mirror" ] && have debootstrap; then
-        # Ubuntu's mirrors lack Debian's suites. Debian's main mirror is the default of debootstrap.
-        mirror="$(sed -n 's/^DEF_MIRROR="\(.*\)"$/\1/p' "$(command -v debootstrap)")"
+        # Ubuntu's mirrors lack Debian's suites.
+        mirror="$(find_main_mirror)"
     fi
     [ -n "$mirror" ] || die "no mirror of Debian is known: run ops/setup, or set TIDEPOOL_DEBIAN_MIRROR"
     mirror="${mirror%%$'\n'*}"

@@ -1,4 +1,4 @@
-# Builds the files of ops/package for a tag such as v0.6.0, and publishes them as a release.
+# Builds the files of ops/package for a tag such as v0.6.0, tests them, and publishes them.
 name: release
 
 on:
@@ -18,12 +18,13 @@ jobs:
     # Programs that are built on Debian 12 run on all supported systems.
     container:
       image: rust:1-bookworm
-      # ops/setup checks its work with mounts, loop devices and eBPF.
-      options: --privileged
+      # ops/setup checks its work with mounts, loop devices and eBPF. Sandboxes need the machine's
+      # root cgroup, and an init that collects ended processes.
+      options: --privileged --cgroupns=host --init
       volumes: ["/dev:/dev"]
     timeout-minutes: 180
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
 
@@ -37,22 +38,19 @@ jobs:
 
       - name: Set up
         run: |
-          . ops/lib.sh
           # The checkout belongs to another user, and the build asks git for the commit.
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          RUSTUP_TOOLCHAIN="$(promised_rust)"
-          export RUSTUP_TOOLCHAIN
-          echo "RUSTUP_TOOLCHAIN=$RUSTUP_TOOLCHAIN" >>"$GITHUB_ENV"
-          rustup toolchain install --no-self-update --profile minimal "$RUSTUP_TOOLCHAIN"
+          # A release needs the Rust of rust-toolchain.toml, whereas ops/setup would accept another.
+          rustup toolchain install --no-self-update
           ops/setup
 
       - name: Build the packages
         run: ops/package --out /tmp/packages
 
-      - name: Install the Debian packages
-        run: sh /tmp/packages/install.sh /tmp/packages/*.deb
+      - name: Install the packages, check the host, and restore a sandbox
+        run: ops/packaging/test-release --install /tmp/packages
 
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: packages
           path: /tmp/packages
@@ -65,7 +63,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           name: packages
 

@@ -16,7 +16,15 @@ from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
 from threading import Thread
 
-from scenario_steps import expect, expect_refusal, run, run_first_session
+from scenario_steps import (
+    CLIENT,
+    expect,
+    expect_refusal,
+    restore_counting_server,
+    run,
+    run_first_session,
+    run_python,
+)
 
 LOG = Path("/root/host.log")
 NOTIFY_SOCKET = "/run/notify"
@@ -28,27 +36,11 @@ DEB = "packages/tidepool_*.deb"
 TARBALL = "packages/tidepool-*.tar.gz"
 CONFIG = Path("/etc/tidepool/host.toml")
 WRONG_DIGEST = "0" * 64
-
-# Its count of requests is only in its memory. It listens before the command ends.
-SERVER = """
-import itertools, os, socket
-server = socket.create_server(("127.0.0.1", 8000))
-if os.fork() == 0:
-    os.closerange(0, 3)
-    for count in itertools.count(1):
-        with server.accept()[0] as client:
-            client.sendall(b"%d" % count)
-"""
-CLIENT = "import socket; print(socket.create_connection(('127.0.0.1', 8000)).recv(9).decode())"
 TRAINER = """
 import tidepool
 with tidepool.Client() as client, client.create("debian") as sandbox:
     print(sandbox.exec("expr 6 '*' 7").text)
 """
-
-
-def run_python(code: str) -> str:
-    return run('tidepool exec web -- python3 -c "$1"', code)
 
 
 def wait_until_ready(daemon: subprocess.Popen[bytes], manager: socket.socket) -> None:
@@ -139,11 +131,7 @@ def use_package() -> dict[str, float]:
         note_step("ready")
         run("tidepool image import debian ./debian")
         note_step("imported")
-        run("tidepool sandbox create web --image debian")
-        run_python(SERVER)
-        expect("the server answers", run_python(CLIENT), "1")
-        run("tidepool restore --force web")
-        expect("the restored server counts on", run_python(CLIENT), "2")
+        restore_counting_server()
         note_step("restored")
 
         run_first_session("after an installation from a file")

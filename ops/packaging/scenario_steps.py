@@ -1,10 +1,22 @@
-"""Steps that `install_scenario.py` and `try_scenario.py` share."""
+"""Steps that the scenarios in this folder share."""
 
 import re
 import subprocess
 import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
+
+# Its count of requests is only in its memory. It listens before the command ends.
+SERVER = """
+import itertools, os, socket
+server = socket.create_server(("127.0.0.1", 8000))
+if os.fork() == 0:
+    os.closerange(0, 3)
+    for count in itertools.count(1):
+        with server.accept()[0] as client:
+            client.sendall(b"%d" % count)
+"""
+CLIENT = "import socket; print(socket.create_connection(('127.0.0.1', 8000)).recv(9).decode())"
 
 
 def run_shell(script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -33,6 +45,19 @@ def expect_refusal(script: str, cause: str, exit_code: int = 1) -> str:
         sys.exit(f"{script}\nmust say {cause!r}, but ended with {done.returncode}:\n{done.stderr}")
     print(f"ok: refused: {cause}", file=sys.stderr)
     return done.stderr
+
+
+def run_python(code: str) -> str:
+    return run('tidepool exec web -- python3 -c "$1"', code)
+
+
+def restore_counting_server() -> None:
+    """Starts a server in the new sandbox `web`. A restore must keep that server's memory."""
+    run("tidepool sandbox create web --image debian")
+    run_python(SERVER)
+    expect("the server answers", run_python(CLIENT), "1")
+    run("tidepool restore --force web")
+    expect("the restored server counts on", run_python(CLIENT), "2")
 
 
 def run_first_session(subject: str, preparation: str = "") -> None:

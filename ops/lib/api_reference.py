@@ -2,7 +2,6 @@
 
 import argparse
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -21,7 +20,7 @@ RELEASED_HEADER = """\
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser("ops/api-reference", description=__doc__)
     source = parser.add_mutually_exclusive_group()
-    source.add_argument("--daemon", type=Path, help="default: tidepool-host of `cargo build`")
+    source.add_argument("--daemon", type=Path, help="default: builds tidepool-host")
     source.add_argument("--document", type=Path, help="an OpenAPI document in place of a daemon")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--check", action="store_true", help="write nothing; fail if a file is stale")
@@ -29,12 +28,19 @@ def parse_options() -> argparse.Namespace:
     return parser.parse_args()
 
 
+def build_daemon() -> Path:
+    build = subprocess.run([ROOT / "ops/lib/build", "quick"], stdout=subprocess.PIPE, text=True)
+    if build.returncode != 0:
+        sys.exit("error: tidepool-host cannot be built, for the reason above")
+    return Path(build.stdout.strip(), "tidepool-host")
+
+
 def read_document(options: argparse.Namespace) -> str:
     if options.document:
         return Path(options.document).read_text()
-    daemon = options.daemon or Path(os.environ["CARGO_TARGET_DIR"], "debug/tidepool-host")
+    daemon = options.daemon or build_daemon()
     if not daemon.exists():
-        sys.exit(f"error: {daemon} does not exist: run `cargo build --workspace` first")
+        sys.exit(f"error: {daemon} does not exist: name a built tidepool-host, or omit --daemon")
     return subprocess.check_output([daemon.resolve(), "--print-openapi"], text=True)
 
 
@@ -54,7 +60,7 @@ def main() -> None:
         if not options.check:
             path.write_text(content)
         elif not path.exists() or path.read_text() != content:
-            faults.append(f"{path.relative_to(ROOT)} is stale: build, then run ops/api-reference")
+            faults.append(f"{path.relative_to(ROOT)} is stale: run ops/api-reference")
     if faults:
         sys.exit("\n".join(f"error: {fault}" for fault in faults))
 

@@ -158,13 +158,6 @@ def ask_script(script: str, argument: str) -> Path:
     return Path(subprocess.check_output([OPS / script, argument], text=True).strip())
 
 
-def build_binaries() -> Path:
-    script = """. "$0/lib.sh"; cd "$TIDEPOOL_ROOT"; claim_target_dir
-        cargo build --quiet --release --workspace --bin tidepool-host --bin tidepool-store >&2
-        echo "$CARGO_TARGET_DIR/release" """
-    return Path(subprocess.check_output(["bash", "-ec", script, OPS], text=True).strip())
-
-
 def prepare_inputs(options: argparse.Namespace) -> None:
     """Builds everything that the chosen parts need and no option names."""
     if {"idle", "untouched"} & set(options.parts):
@@ -179,7 +172,7 @@ def prepare_inputs(options: argparse.Namespace) -> None:
     options.lean_root = ask_script("rootfs", "lean") if "delay" in options.parts else None
     options.small_root = ask_script("rootfs", "small") if "image" in options.parts else None
     options.servers_root = ask_script("rootfs", "servers") if "group" in options.parts else None
-    options.binaries = options.binaries or build_binaries()
+    options.binaries = options.binaries or ask_script("lib/build", "optimised")
     choose_programs()
 
 

@@ -8,9 +8,6 @@ from machine import run
 
 OPS = Path(__file__).resolve().parents[3] / "ops"
 EARLIER_RELEASE = "38eb4a7d"
-BUILD_CHECKOUT = """. "$0/lib.sh"; cd "$TIDEPOOL_ROOT"; claim_target_dir
-    cargo build --quiet --workspace --bin tidepool-host --bin tidepool-store >&2
-    echo "$CARGO_TARGET_DIR/debug" """
 
 
 def is_optimised(binaries: Path) -> bool:
@@ -28,7 +25,7 @@ def choose_builds(binaries: Path, before: Path | None) -> tuple[Path, Path] | No
         return (binaries, before) if is_optimised(binaries) == is_optimised(before) else None
     # Releases are built with the profile `dev`.
     if binaries == Path(os.environ.get("CARGO_TARGET_DIR", ""), "release").resolve():
-        binaries = ask_for_path("bash", "-ec", BUILD_CHECKOUT, OPS)
+        binaries = ask_for_path(OPS / "lib/build", "quick")
     if is_optimised(binaries):
         return None
     return binaries, ask_for_path(OPS / "lib/build-release", EARLIER_RELEASE) / "bin"

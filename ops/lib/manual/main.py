@@ -11,7 +11,6 @@ links        fails if a link leads nowhere, or a command is neither run nor has 
 
 import argparse
 import difflib
-import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -40,11 +39,7 @@ def list_files() -> list[str]:
 
 
 def build_binaries() -> Path:
-    script = '. ops/lib.sh; claim_target_dir; cargo build --quiet --workspace "$@"'
-    # A test target turns on the features of the tests' build, so the daemon is not compiled again.
-    targets = [*(f"--bin={name}" for name in BINARIES), "--test=trees"]
-    subprocess.run(["bash", "-ec", script, "build", *targets], cwd=ROOT, check=True)
-    return Path(os.environ["CARGO_TARGET_DIR"]) / "debug"
+    return Path(subprocess.check_output([ROOT / "ops/lib/build", "quick"], text=True).strip())
 
 
 def read_metrics(binaries: Path) -> str:

@@ -10,23 +10,29 @@ import sys
 import matplotlib.pyplot as plt
 
 COLORS = {"tidepool": "#0b7285", "full_every_turn": "#c2571a"}
+STRATEGY_STYLES = [("s--", "0.2"), ("^:", "0.5"), ("v-.", "0.72"), (".-", "0.5"), (".-", "0.5")]
+BAR_WIDTH = 0.16
 
 
 def draw_crashes(result):
-    panels = [
-        ("tasks that end correctly, %", lambda r: 100 * r["correct"] / r["tasks"]),
-        ("time against a run without a crash", lambda r: r["time_ratio"]),
-    ]
     densities = result["densities"]
     counts = [int(count) for count in densities]
-    _, axes = plt.subplots(1, 2, figsize=(9, 3.2))
-    for ax, (title, read) in zip(axes, panels):
-        for name, style in zip(densities[str(counts[0])], ["s--", "^:", "v-.", ".-", ".-"]):
-            values = [read(rows[name]) for rows in densities.values()]
-            color = COLORS.get(name, "gray")
-            ax.plot(counts, values, style, color=color, label=name.replace("_", " "))
-        ax.set(title=title, xlabel="sandboxes on two cores", xticks=counts)
-    axes[1].legend(frameon=False, loc="center left", bbox_to_anchor=(1, 0.5))
+    names = list(densities[str(counts[0])])
+    _, (correct, time) = plt.subplots(1, 2, figsize=(9, 3.2))
+    for place, (name, (style, gray)) in enumerate(zip(names, STRATEGY_STYLES)):
+        rows = [strategies[name] for strategies in densities.values()]
+        color = COLORS.get(name, gray)
+        # Several strategies reach 100 %, where lines would hide each other.
+        places = [group + (place - (len(names) - 1) / 2) * BAR_WIDTH for group in range(len(rows))]
+        shares = [100 * row["correct"] / row["tasks"] for row in rows]
+        correct.bar(places, shares, 0.9 * BAR_WIDTH, color=color)
+        ratios = [row["time_ratio"] for row in rows]
+        time.plot(counts, ratios, style, color=color, label=name.replace("_", " "))
+    correct.set(title="tasks that end correctly, %", xlabel="sandboxes on two cores")
+    correct.set_xticks(range(len(counts)), counts)
+    time.set(title="time against a run without a crash", xlabel="sandboxes on two cores")
+    time.set_xticks(counts)
+    time.legend(frameon=False, loc="center left", bbox_to_anchor=(1, 0.5))
 
 
 def draw_density(result):
@@ -37,7 +43,7 @@ def draw_density(result):
             style = ".-" if name in COLORS else "s--"
             color = COLORS.get(name, "gray")
             ax.plot(*zip(*points), style, color=color, label=name.replace("_", " "))
-        ax.set(title=load, xlabel="sandboxes on 64 cores")
+        ax.set(title=load, xlabel="simulated sandboxes on 64 cores")
     axes[0].set_ylabel("exposed delay, p99, s")
     axes[0].legend(frameon=False)
 

@@ -33,8 +33,7 @@ METRICS_ADDRESS = "127.0.0.1:9440"
 
 
 def list_files() -> list[str]:
-    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
-    names = subprocess.check_output(command, cwd=ROOT, text=True).split("\0")
+    names = subprocess.check_output([ROOT / "ops/lib/list-files"], text=True).split("\0")
     return sorted({name for name in names if (ROOT / name).is_file()})
 
 

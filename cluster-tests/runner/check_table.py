@@ -73,7 +73,9 @@ def list_matches(filters: list[str]) -> tuple[dict[Test, bool], dict[str, set[Te
                 for name, case in suite["testcases"].items()
             }
             tests |= {test: case["ignored"] for test, case in cases.items()}
-            matches[text] = {t for t, c in cases.items() if c["filter-match"]["status"] == "matches"}
+            matches[text] = {
+                t for t, c in cases.items() if c["filter-match"]["status"] == "matches"
+            }
     return tests, matches
 
 

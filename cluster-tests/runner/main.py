@@ -45,7 +45,9 @@ def parse_arguments(table: Table, arguments: list[str]) -> tuple[Form, list[Subj
 def describe_omissions(table: Table, plan: Plan) -> list[str]:
     """Names what the arguments have left out, with the command that runs it."""
     ordinary = [subject for subject in table.subjects if subject.has_ordinary_form]
-    others = ordinary if plan.form is Form.SHORT else [s for s in ordinary if s not in plan.subjects]
+    others = (
+        ordinary if plan.form is Form.SHORT else [s for s in ordinary if s not in plan.subjects]
+    )
     lines = []
     if others:
         amount = "all but the short lists of" if plan.form is Form.SHORT else "the subjects"

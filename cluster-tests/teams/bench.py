@@ -15,9 +15,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from hosts import Host, build_root, run_hosts
-from outside import Outside
-
 from launcher import wait_until
+from outside import Outside
 
 
 def time_request(host: Host, method: str, path: str) -> float:

@@ -11,10 +11,10 @@ from pathlib import Path
 import httpx
 import pytest
 import tidepool
-from hosts import Host, build_root, end_hosts
-from outside import Outside
 
+from hosts import Host, build_root, end_hosts
 from launcher import CliError, wait_until
+from outside import Outside
 
 BINARIES = Path(os.environ["TIDEPOOL_TEST_BINARIES"])
 ROOT = build_root("lean")

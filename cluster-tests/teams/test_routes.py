@@ -8,9 +8,9 @@ import subprocess
 
 import httpx
 from e2b import Sandbox, Secret, Template, Volume
-from hosts import OPS
 
 from conftest import ADDRESSES, BINARIES, open_http
+from hosts import OPS
 
 METHODS = ["get", "post", "put", "delete", "patch"]
 OPEN = {"/healthz", "/readyz", "/v1/authority"}

@@ -11,10 +11,10 @@ from pathlib import Path
 import httpx
 import pytest
 from e2b import Sandbox
-from sandbox_pids import list_sandbox_pids
 
 from conftest import BINARIES, COUNT, COUNTER, refused
 from launcher import wait_until
+from sandbox_pids import list_sandbox_pids
 
 
 def is_asleep(host, name):

@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import tidepool
 from e2b import Sandbox
-from hosts import E2B_KEY, OPS
-from outside import PRIVATE
 
 from conftest import ADDRESSES, BINARIES, COUNT, COUNTER, MODEL_KEY, Member, refused
+from hosts import E2B_KEY, OPS
 from launcher import wait_until
+from outside import PRIVATE
 
 # Opens a WebSocket to a model with the key of the hosts, and prints its first message.
 MODEL_SOCKET = r"""import socket

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 import tidepool
-from hosts import build_root, run_hosts
-from outside import Outside
 
+from hosts import build_root, run_hosts
 from launcher import CliError, wait_until
+from outside import Outside
 
 BINARIES = Path(os.environ["TIDEPOOL_TEST_BINARIES"])
 IS_LONG = os.environ.get("TIDEPOOL_LONG") == "1"

@@ -4,10 +4,10 @@ from pathlib import Path
 import httpx
 import tidepool
 from e2b import Sandbox
-from hosts import E2B_KEY, run_hosts
-from outside import HOST
 
 from conftest import BINARIES, ROOTS, long, recover, refused, run
+from hosts import E2B_KEY, run_hosts
+from outside import HOST
 
 pytestmark = long
 INSIDE = (Path(__file__).parents[1] / "egress/inside.py").read_text()

@@ -1,6 +1,5 @@
-from hosts import run_hosts
-
 from conftest import BINARIES, ROOTS, long, run
+from hosts import run_hosts
 
 START = """cd /root; mkdir -p image/bin real fused; cp /bin/busybox image/bin
 # dockerd would give an emulated containerd too little time.

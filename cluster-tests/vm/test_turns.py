@@ -10,9 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from hosts import run_hosts
 
 from conftest import BINARIES, COUNT, COUNTER, ROOTS, long, recover, refused, run
+from hosts import run_hosts
 from launcher import wait_until
 
 RANDOM = "od -An -N16 -tx1 /dev/urandom"

@@ -14,9 +14,9 @@ from typing import Any, Protocol, TypeVar
 
 from api import Api
 from machine import BenchError, now_ms
+
 from outside import PRIVATE, Handler
 from sandbox_pids import list_sandbox_pids
-
 from workload import Task
 
 T = TypeVar("T")

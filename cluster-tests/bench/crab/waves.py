@@ -13,9 +13,9 @@ from api import Api
 from cluster import Cluster, run_all, run_cluster
 from daemons import run_host
 from machine import say
-from outside import Handler, Outside
 
 from launcher import wait_until
+from outside import Handler, Outside
 from runs import IMAGE, Hosts, Run
 from workload import Task
 

@@ -15,9 +15,9 @@ from typing import Any, TypeVar
 from api import Api, UnavailableError
 from daemons import choose_address, run_daemon, start_host
 from machine import BenchError, say
-from sandbox_pids import list_sandbox_pids
 
 from launcher import wait_until
+from sandbox_pids import list_sandbox_pids
 
 T = TypeVar("T")
 R = TypeVar("R")

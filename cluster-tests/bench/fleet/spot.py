@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Any
 
 from machine import BenchError, say
-from sandbox_pids import list_sandbox_pids
 
 from cluster import Cluster, run_all
 from launcher import wait_until
 from memory import grow_worker, start_workers
 from rewards import SOLUTION, STEPS, try_step
+from sandbox_pids import list_sandbox_pids
 
 # GCP gives so many seconds.
 NOTICE_S = 30

@@ -7,12 +7,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from outside import ALLOWED, Outside, run_script
-
 from examples import Example, find_missing_line, list_chapters, list_examples, put_outputs
 from launcher import wait_until
 from machines import Machine, start_machine
 from markdown import ROOT, Block, ManualError
+from outside import ALLOWED, Outside, run_script
 from usage import split_commands
 
 FIRST_HOST = "host-1"

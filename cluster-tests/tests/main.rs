@@ -11,6 +11,7 @@ mod console;
 mod crash_loop;
 mod detached;
 mod effects;
+mod failing_hosts;
 mod failover;
 mod faults;
 mod file_requests;

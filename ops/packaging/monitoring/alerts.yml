@@ -19,6 +19,13 @@ groups:
         annotations:
           summary: "A host's lease has expired; other hosts take its sandboxes."
           description: "Start it, or replace it."
+      - alert: TidepoolStartsFailing
+        expr: max by (job) (tidepool_conditions{kind="starts_failing"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A host cannot start sandboxes; other hosts get its new work."
+          description: "`tidepool status` names the host and the cause."
       - alert: TidepoolDiskFull
         expr: max by (job) (tidepool_conditions{kind="disk_full"}) > 0
         for: 15s

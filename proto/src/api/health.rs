@@ -100,6 +100,7 @@ pub enum ConditionKind {
     CheckpointBroken,
     HistoryBroken,
     HostLost,
+    StartsFailing,
     HostUnreachable,
     NodeSilent,
     TooFewReplicas,
@@ -131,6 +132,7 @@ impl ConditionKind {
         Self::CheckpointBroken,
         Self::HistoryBroken,
         Self::HostLost,
+        Self::StartsFailing,
         Self::HostUnreachable,
         Self::NodeSilent,
         Self::TooFewReplicas,
@@ -163,6 +165,7 @@ impl ConditionKind {
             Self::CheckpointBroken => "checkpoint_broken",
             Self::HistoryBroken => "history_broken",
             Self::HostLost => "host_lost",
+            Self::StartsFailing => "starts_failing",
             Self::HostUnreachable => "host_unreachable",
             Self::NodeSilent => "node_silent",
             Self::TooFewReplicas => "too_few_replicas",
@@ -193,7 +196,8 @@ impl ConditionKind {
             | Self::SandboxStranded
             | Self::DataDamaged
             | Self::CheckpointBroken
-            | Self::HostLost => Severity::Critical,
+            | Self::HostLost
+            | Self::StartsFailing => Severity::Critical,
             _ => Severity::Warning,
         }
     }

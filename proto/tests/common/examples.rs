@@ -8,7 +8,7 @@ use prost::Message;
 use prost::encoding::{WireType, decode_key, encode_key};
 
 /// Fields that are newer than some examples. Those must read them as unset.
-const UNSET_FIELDS: [&str; 14] = [
+const UNSET_FIELDS: [&str; 15] = [
     ", restart_s: 0, forget_after_s: 0",
     ", connected: []",
     ", features: []",
@@ -23,6 +23,7 @@ const UNSET_FIELDS: [&str; 14] = [
     ", reason: 0",
     ", host_domain: \"\"",
     ", foreign_bytes: 0",
+    ", is_failing: false",
 ];
 
 /// Checks that each example's bytes decode to its message and back, and that every operation of

@@ -8,7 +8,8 @@
 //!   (which answers to replay), [`engine`] (the order of captures on a host), [`agents`],
 //!   [`life_cycle`] (the phases of a sandbox on a host), [`quotas`] (those of teams), [`idleness`],
 //!   [`expiry`] (times to live), [`groups`] (the layout of a group of containers),
-//!   [`untouched`] (when servers keep their dump), [`undone`] (the turns that a rollback gave up).
+//!   [`untouched`] (when servers keep their dump), [`undone`] (the turns that a rollback gave up),
+//!   [`cgroup_mounts`] (the mounts that a host uses), [`start_health`] (whether its starts fail).
 //! - Algorithms: [`diff`] (two trees), [`changes`] (two checkpoints with their images),
 //!   [`patch_paths`] (the same, as git sees them), [`merge`] (three), [`pages`] (memory images) and
 //!   [`rechunking`] (changed files) over [`chunking`].
@@ -38,6 +39,7 @@
 
 pub mod agents;
 pub mod capture_policy;
+pub mod cgroup_mounts;
 pub mod changes;
 pub mod chunking;
 pub mod diff;
@@ -56,6 +58,7 @@ pub mod patch_paths;
 pub mod quotas;
 pub mod rechunking;
 pub mod slicing;
+pub mod start_health;
 pub mod turn;
 pub mod undone;
 pub mod untouched;

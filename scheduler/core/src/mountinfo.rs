@@ -8,6 +8,9 @@ use std::path::PathBuf;
 /// One line of the table. Its fields still have the kernel's escapes.
 #[derive(Debug, Clone, Copy)]
 pub struct Mount<'a> {
+    pub id: &'a [u8],
+    /// The id of the mount on which this one lies.
+    pub parent: &'a [u8],
     /// `MAJOR:MINOR`.
     pub device: &'a [u8],
     /// The directory of the file system that is mounted.
@@ -31,9 +34,11 @@ pub fn parse(table: &[u8]) -> impl Iterator<Item = Mount<'_>> {
 fn parse_line(line: &[u8]) -> Option<Mount<'_>> {
     // No field before the dash is a dash, or has a space.
     let dash = line.windows(3).position(|bytes| bytes == b" - ")?;
-    let mut left = line[..dash].splitn(7, |byte| *byte == b' ').skip(2);
+    let mut left = line[..dash].splitn(7, |byte| *byte == b' ');
     let mut right = line[dash + 3..].splitn(3, |byte| *byte == b' ');
     Some(Mount {
+        id: left.next()?,
+        parent: left.next()?,
         device: left.next()?,
         root: left.next()?,
         point: left.next()?,

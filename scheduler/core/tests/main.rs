@@ -1,6 +1,7 @@
 //! Tests of the scheduler's pure parts.
 
 mod capture_policy;
+mod cgroup_mounts;
 mod chunking;
 mod common;
 mod diff;
@@ -9,5 +10,6 @@ mod expiry;
 mod mountinfo;
 mod pages;
 mod rechunking;
+mod start_health;
 mod three_way_merge;
 mod turn;

@@ -170,6 +170,7 @@ pub(crate) fn choose_host(demand: &Demand, candidates: &[Candidate<'_>]) -> Opti
     };
     // In this order: a sandbox rather waits for memory or for a slot than lose its processes.
     let has_like_host = narrow(&|c| c.list_misfits(demand).is_empty());
+    let has_working_host = narrow(&|c| !c.load.is_failing);
     let has_memory = narrow(&|c| c.has_memory(demand));
     let has_disk = narrow(&|c| c.has_disk(demand));
     let is_ready = narrow(&|c| c.is_ready);
@@ -178,6 +179,8 @@ pub(crate) fn choose_host(demand: &Demand, candidates: &[Candidate<'_>]) -> Opti
         Some(format!(
             "no other host can restore its processes: {name} has {misfits}"
         ))
+    } else if !has_working_host {
+        Some("starts fail on every other host that fits it".to_owned())
     } else if !has_memory {
         let mib = demand.memory_bytes.div_ceil(1 << 20);
         Some(format!("no other host has {mib} MiB of memory free for it"))

@@ -154,6 +154,47 @@ fn first_sandboxes_stay_on_the_asked_host_and_a_burst_spreads_before_any_report(
     assert!(counts.iter().all(|n| (9..=11).contains(n)), "{counts:?}");
 }
 
+fn build_failing_load() -> HostLoad {
+    HostLoad {
+        is_failing: true,
+        ..build_load(0, 0)
+    }
+}
+
+#[test]
+fn failing_host_gets_no_work_until_it_reports_its_recovery() {
+    let mut leader = Leader::new(&[(0, 0), (500, 10)]);
+    leader.report(0, build_failing_load());
+    let fork = Demand {
+        has_data: true,
+        ..describe_new(1)
+    };
+    assert_eq!(leader.advise(&describe_new(0)), Ok(1));
+    assert_eq!(leader.advise(&fork), Ok(1));
+    leader.report(1, build_load(990, 10));
+    assert!(leader.advise(&fork).unwrap_err().contains("memory"));
+    leader.report(0, build_load(0, 0));
+    assert_eq!(leader.advise(&fork), Ok(0));
+}
+
+#[test]
+fn failing_hosts_are_still_tried_if_there_is_no_other_but_no_drain_goes_there() {
+    let mut leader = Leader::new(&[(0, 0); 2]);
+    leader.report(0, build_failing_load());
+    leader.report(1, build_failing_load());
+    assert_eq!(leader.place(vec![describe_new(0)], true)[0].host, id(0));
+    let misfit = leader.advise(&describe_move(10)).unwrap_err();
+    assert!(misfit.contains("starts fail"), "{misfit}");
+}
+
+#[test]
+fn failover_avoids_a_failing_host_although_that_is_the_emptiest() {
+    let mut leader = Leader::new(&[(0, 0), (0, 0), (500, 10)]);
+    leader.report(1, build_failing_load());
+    leader.lose_first_host(2);
+    assert_eq!(leader.supervise(), [(0, 2), (1, 2)]);
+}
+
 #[test]
 fn burst_spreads_evenly_although_the_asked_host_ends_its_starts_first() {
     let (mut leader, mut counts) = (Leader::new(&[(0, 0); 3]), [0; 3]);

@@ -28,7 +28,7 @@ use super::responses::{BYTES, Done, LINES, MAX_CREATION, stream_events, stream_w
 use super::strict::Checked;
 use crate::cluster::exec::ExecRelay;
 use crate::cluster::prefetch;
-use crate::cluster::search::{ask_chosen, find_other_host};
+use crate::cluster::search::{ask_chosen, find_other_host, find_working_host};
 use crate::error::{HostError, Result};
 use crate::host::{Host, listing};
 use crate::membership::peers::FORWARDED;
@@ -506,6 +506,10 @@ async fn restore_sandbox(
     let may_pass_on = !headers.contains_key(FORWARDED);
     stream_work(|report| async move {
         let sandbox = host.sandboxes.find(&name)?;
+        if may_pass_on && let Some(target) = find_working_host(&host, &sandbox, &request).await {
+            let call = calls::restore_sandbox(&sandbox.id.to_string(), &request);
+            return ask_chosen(&host, &target, call, &[(ACTOR, &actor.name)], &report).await;
+        }
         let restored = if request.salvage {
             salvage_sandbox(&host, &sandbox, request.clone(), report.clone()).await
         } else {
@@ -540,6 +544,10 @@ async fn roll_back(
     let may_pass_on = !headers.contains_key(FORWARDED);
     stream_work(|report| async move {
         let sandbox = host.sandboxes.find(&name)?;
+        if may_pass_on && let Some(target) = find_working_host(&host, &sandbox, &request).await {
+            let call = calls::roll_back(&sandbox.id.to_string(), &request);
+            return ask_chosen(&host, &target, call, &[(ACTOR, &actor.name)], &report).await;
+        }
         let restore = Restore::new(&host, &sandbox, report.clone());
         let restored = restore.roll_back(request.clone()).await;
         let pass_on = may_pass_on.then(|| calls::roll_back(&sandbox.id.to_string(), &request));

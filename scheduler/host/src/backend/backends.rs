@@ -74,6 +74,14 @@ impl Backends {
         }
     }
 
+    /// Runs the trial start of each back end that has one.
+    pub(crate) async fn try_starts(&self) -> Result<()> {
+        for backend in self.list() {
+            backend.try_start().await?;
+        }
+        Ok(())
+    }
+
     /// Lists all instances on this host, including dead and damaged ones.
     pub(crate) fn list_instances(&self) -> Result<Vec<SandboxName>> {
         Ok(self.resources.list_claims()?)

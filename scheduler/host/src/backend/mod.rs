@@ -45,6 +45,12 @@ pub(crate) trait Backend: Send + Sync {
     /// Starts an instance of an image, with init as its only process.
     async fn start(&self, launch: &Launch<'_>, report: &Reporter) -> Result<Started>;
 
+    /// Starts and removes an instance that has no input of a user, and needs no store. Only one
+    /// call may be under way.
+    async fn try_start(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// Makes a checkpoint ready to start. An instance of its sandbox may run meanwhile.
     async fn stage(
         &self,

@@ -101,6 +101,11 @@ pub(crate) async fn fork_many(
     }
     // A failing host may have put a fork back after the other hosts finished.
     batch.make_forks(None).await;
+    if batch.host.start_trials.is_failing() {
+        for addr in hosts.into_iter().flatten() {
+            batch.make_forks(Some(addr)).await;
+        }
+    }
     Ok(batch.take_results())
 }
 
@@ -146,9 +151,13 @@ async fn list_other_hosts(host: &Host, needs: &[String]) -> Result<Vec<SocketAdd
     let Some(membership) = &host.membership else {
         return Ok(Vec::new());
     };
-    let hosts = host.store.client.hosts().await?;
-    let others = hosts.iter().filter(|other| {
-        other.id != membership.id.0[..] && other.takes_sandboxes() && other.meets(needs)
+    let list = host.store.client.hosts_with_loads().await?;
+    let others = list.hosts.iter().filter(|other| {
+        let is_failing = (list.loads.iter()).any(|load| load.host == other.id && load.is_failing);
+        other.id != membership.id.0[..]
+            && other.takes_sandboxes()
+            && other.meets(needs)
+            && !is_failing
     });
     Ok(others.filter_map(|other| other.addr.parse().ok()).collect())
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use axum::http::HeaderName;
 use tidepool_host_client::Call;
-use tidepool_proto::api::{CreateSandbox, ForkRequest, Isolation, RestoreRequest};
+use tidepool_proto::api::{CreateSandbox, ForkRequest, Isolation, RestoreRequest, SandboxState};
 use tidepool_proto::hosts::{Host as HostRecord, HostState};
 use tidepool_proto::image_keys::derive_image_key;
 use tidepool_proto::manifest::Manifest;
@@ -129,7 +129,7 @@ impl<'a> Search<'a> {
             (host.ready).count_requested(*checkpoint, manifest.processes.is_some()) > 0
                 && (host.room).fits(&describe_fork(host, parent, manifest, &request.name))
         };
-        let found = found.filter(|found| !is_ready_here(found));
+        let found = found.filter(|found| host.start_trials.is_failing() || !is_ready_here(found));
         let mut way = found.map_or(Way::Here, |(_, manifest)| {
             Way::Advised(Box::new(Demand {
                 preferred: host.encode_id(),
@@ -209,7 +209,8 @@ impl<'a> Search<'a> {
     pub(crate) async fn note_failure(&mut self, error: HostError, report: &Reporter) -> Result<()> {
         let (reason, elapsed) = (error.reason, self.began.elapsed());
         let lacks_room = reason == Some(ErrorReason::NoRoom);
-        let is_passing = self.target.is_some() && error.kind == ErrorKind::Unavailable;
+        let may_pass = self.target.is_some() || self.host.start_trials.is_failing();
+        let is_passing = may_pass && error.kind == ErrorKind::Unavailable;
         if reason == Some(ErrorReason::Starting) {
             if elapsed > EARLIER_TRY_TIME || matches!(self.way, Way::Here) {
                 return Err(error);
@@ -337,6 +338,26 @@ pub(crate) async fn find_other_host(
     if !is_closed && refusal.reason != Some(ErrorReason::NoRoom) {
         return None;
     }
+    place_elsewhere(host, sandbox, request).await
+}
+
+/// Finds another host for the restore of a stopped sandbox, if the starts of this host fail.
+pub(crate) async fn find_working_host(
+    host: &Host,
+    sandbox: &Sandbox,
+    request: &RestoreRequest,
+) -> Option<Placement> {
+    if !host.start_trials.is_failing() || sandbox.state() != SandboxState::Dead {
+        return None;
+    }
+    place_elsewhere(host, sandbox, request).await
+}
+
+async fn place_elsewhere(
+    host: &Host,
+    sandbox: &Sandbox,
+    request: &RestoreRequest,
+) -> Option<Placement> {
     let wanted = (request.checkpoint.as_deref(), request.files_only);
     let (_, manifest) = read_manifest(host, sandbox, wanted).await?;
     let mut demand = host.describe_stored(sandbox, &manifest);

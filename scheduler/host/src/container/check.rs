@@ -1,4 +1,5 @@
 //! `tidepool-host --check`: tries whether sandboxes work on this machine, with a real one.
+//! The trial starts of a running daemon use the same sandbox.
 
 use std::path::Path;
 
@@ -10,9 +11,12 @@ use tidepool_runtime::{
 };
 
 use super::setup::{check_runc, load_inspector, open_runtime, runtime_config};
+use crate::backend::BUILD_PREFIX;
 use crate::config::Config;
+use crate::container::host::ContainerHost;
 use crate::container::memory::dumps::Dumps;
 use crate::disks::free_space::DiskSpace;
+use crate::disks::sandbox_dir::SandboxDir;
 use crate::disks::sandbox_disk::Disk;
 use crate::error::{Context, HostError, Result, chain};
 use crate::sandbox::shorten;
@@ -124,6 +128,33 @@ async fn try_runtime(
     runtime.resources().close();
     dumps.close();
     tried.and(removed.map_err(HostError::from))
+}
+
+/// Starts and removes a sandbox without an image, among the sandboxes of a running daemon.
+pub(super) async fn try_start(host: &ContainerHost) -> Result<()> {
+    // With one name for all trials, a host that cannot remove them collects no remains.
+    let name = SandboxName::new(&format!("{BUILD_PREFIX}trial"))?;
+    let dir = SandboxDir(host.staging_dir.join(name.as_str()));
+    let remove = || async {
+        let mounts = dir.hold_mounts();
+        host.runtime.destroy(&name).await?;
+        dir.discard_held(&host.disks.trash, mounts)
+    };
+    let start = async {
+        remove().await?;
+        host.disks.create_disk(&dir, DISK_BYTES).await?;
+        let trial = Trial {
+            runtime: &host.runtime,
+            name: name.clone(),
+            layers: make_layers(dir.disk().root())?,
+        };
+        trial.start_sandbox(Some(&*host.inspector)).await
+    };
+    let started = start.await;
+    if let Err(error) = remove().await {
+        tracing::warn!(%error, "cannot remove the sandbox of a trial start");
+    }
+    started
 }
 
 fn describe_missing(why: &str, option: &str) -> HostError {

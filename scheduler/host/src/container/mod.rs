@@ -76,6 +76,10 @@ impl Backend for ContainerBackend {
         Starter::new(&self.0, launch).start_fresh(report).await
     }
 
+    async fn try_start(&self) -> Result<()> {
+        check::try_start(&self.0).await
+    }
+
     async fn stage(
         &self,
         id: SandboxId,

@@ -36,6 +36,7 @@ pub(super) fn start_chores(host: &Arc<Host>) {
     tasks::spawn(keep_retrying_comebacks(host.clone()));
     tasks::spawn(keep_evicting_images(host.clone()));
     tasks::spawn(keep_removing_layers(host.clone()));
+    tasks::spawn(host.start_trials.clone().keep_trying());
     tasks::spawn(return_freed_memory());
     host.backends.start_maintenance();
 }

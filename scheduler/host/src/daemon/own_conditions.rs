@@ -82,6 +82,7 @@ impl OwnConditions {
             let message = format!("host {name}: {}", problem.cause);
             conditions.push(ConditionKind::HostDegraded.raise(name, message, problem.remedy));
         }
+        conditions.extend(self.describe_failing_starts(name));
         conditions.extend(self.describe_disk(name));
         conditions.extend(self.describe_memory(name));
         conditions.extend(self.describe_blocked_drain(name));
@@ -101,6 +102,13 @@ impl OwnConditions {
                 .filter_map(|w| w.describe_failures(name)),
         );
         conditions
+    }
+
+    fn describe_failing_starts(&self, name: &str) -> Option<Condition> {
+        let cause = self.host.start_trials.find_fault()?;
+        let message = format!("host {name} cannot start sandboxes: {cause}");
+        let remedy = "run `tidepool-host --check` on that machine, or restart its daemon";
+        Some(ConditionKind::StartsFailing.raise(name, message, remedy))
     }
 
     fn describe_memory(&self, name: &str) -> Option<Condition> {

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`Registry`] | knows the sandboxes of the store, by name and id |
 //! | [`Launcher`] | starts and ends their copies on this machine |
+//! | [`StartTrials`] | finds out whether starts fail for a cause of this host |
 //! | [`ReadyInstances`] | restores checkpoints ahead of forks and rollbacks |
 //! | [`Claims`] | takes and gives up the right to run a sandbox |
 //! | [`Locator`] | finds the host that answers for a sandbox |
@@ -19,6 +20,7 @@ pub(crate) mod placement;
 pub(crate) mod predecessor;
 pub(crate) mod ready;
 pub(crate) mod registry;
+pub(crate) mod start_trials;
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -35,6 +37,7 @@ use crate::host::launcher::Launcher;
 use crate::host::locator::Locator;
 use crate::host::ready::ReadyInstances;
 use crate::host::registry::Registry;
+use crate::host::start_trials::StartTrials;
 use crate::keyed_locks::KeyedLocks;
 use crate::membership::Membership;
 use crate::membership::claims::Claims;
@@ -45,6 +48,7 @@ pub struct Host {
     context: Arc<HostContext>,
     pub(crate) sandboxes: Registry,
     pub(crate) launcher: Launcher,
+    pub(crate) start_trials: Arc<StartTrials>,
     pub(crate) ready: Arc<ReadyInstances>,
     pub(crate) claims: Claims,
     /// Held, by team, during a change of its reservations.
@@ -78,6 +82,7 @@ impl Host {
         Self {
             sandboxes: Registry::new(context.clone()),
             launcher: Launcher::new(context.clone(), ready.clone(), deaths),
+            start_trials: Arc::new(StartTrials::new(context.clone())),
             ready,
             claims: Claims::new(context.store.client.clone(), membership.clone()),
             reserving: KeyedLocks::default(),

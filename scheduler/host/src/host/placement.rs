@@ -52,6 +52,7 @@ impl Host {
             cpu_maker: self.describe_guest_cpu(),
             xsave_bytes: self.find_xsave_bytes().unwrap_or(0),
             isolation: self.config.isolation.name().into(),
+            is_failing: self.start_trials.is_failing(),
             ..load
         }
     }

@@ -148,8 +148,11 @@ pub(crate) async fn create_sandbox(
     };
     if let Err(e) = committed.await {
         discard_sandbox(host, &sandbox, &mut state).await;
+        drop(state);
+        let e = host.start_trials.explain_failure(e).await;
         return Err(e.context(format!("creating {name}")));
     }
+    host.start_trials.note_creation();
     let mut info = host.sandboxes.describe(&sandbox);
     info.warnings.extend(warnings);
     Ok(info)

@@ -177,6 +177,8 @@ pub(crate) async fn fork_sandbox(
         Ok(fetched) => fetched,
         Err(e) => {
             discard_sandbox(host, &fork, &mut state).await;
+            drop(state);
+            let e = host.start_trials.explain_failure(e).await;
             return Err(e.context(format!("forking {}", parent.record.name)));
         }
     };

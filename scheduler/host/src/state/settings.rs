@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::path::Path;
 
 use rustix::fs::{StatVfsMountFlags, statvfs};
-use tidepool_scheduler_core::mountinfo;
+use tidepool_scheduler_core::cgroup_mounts::choose_cgroup_mounts;
 
 use crate::config::Config;
 use crate::state::limits::{Limits, Machine, read_available_bytes};
@@ -140,10 +140,10 @@ fn judge_sysctls(read: impl Fn(&str) -> Option<u64>) -> Vec<String> {
 
 /// `read_v2` returns the list of controllers at a mount point of cgroup version 2.
 fn judge_cgroups(mount_table: &[u8], read_v2: impl Fn(&Path) -> Vec<u8>) -> Vec<String> {
-    let lists = mountinfo::parse(mount_table).filter_map(|mount| match mount.kind {
-        b"cgroup" => Some(mount.super_options.to_vec()),
-        b"cgroup2" => Some(read_v2(&mount.path())),
-        _ => None,
+    let mounts = choose_cgroup_mounts(mount_table).into_iter();
+    let lists = mounts.map(|mount| match mount.kind {
+        b"cgroup2" => read_v2(&mount.path()),
+        _ => mount.super_options.to_vec(),
     });
     let names = Vec::from_iter(lists).join(&b',');
     let names = String::from_utf8_lossy(&names);

@@ -36,9 +36,7 @@ pub(crate) fn prepare_mounts(
     for source in cgroups.find_dirs(cgroup) {
         let found = (V1_CONTROLLERS.iter()).filter(|(_, file)| source.join(file).exists());
         let names = Vec::from_iter(found.map(|(name, _)| *name));
-        // A host may have mounted a hierarchy twice.
-        let is_new = names.first().is_some_and(|n| !points.join(n).exists());
-        if is_new && source.join("tasks").exists() {
+        if !names.is_empty() && source.join("tasks").exists() {
             make_mount_point(&points, &names)?;
             let point = Path::new(CGROUP_ROOT).join(names[0]);
             mounts.push(CgroupMount { source, point });

@@ -14,7 +14,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use tidepool_scheduler_core::mountinfo;
+use tidepool_scheduler_core::cgroup_mounts::choose_cgroup_mounts;
 
 /// Time limit to freeze, thaw or remove a cgroup. A process deep in the kernel can delay it.
 const CHANGE_TIME: Duration = Duration::from_secs(10);
@@ -30,7 +30,7 @@ pub struct Usage {
     pub shared_bytes: u64,
 }
 
-/// The mounted cgroup hierarchies of this host.
+/// The cgroup hierarchies of this host, each by one mount.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Cgroups {
     mounts: Vec<PathBuf>,
@@ -46,19 +46,13 @@ impl Cgroups {
 
     fn parse(table: &[u8]) -> Self {
         let mut found = Self::default();
-        for mount in mountinfo::parse(table) {
+        for mount in choose_cgroup_mounts(table) {
             let point = mount.path();
-            match mount.kind {
-                b"cgroup2" => {
-                    found.v2.get_or_insert_with(|| point.clone());
-                }
-                b"cgroup" => {
-                    let mut options = mount.super_options.split(|byte| *byte == b',');
-                    if options.any(|option| option == b"freezer") {
-                        found.freezer_v1.get_or_insert_with(|| point.clone());
-                    }
-                }
-                _ => continue,
+            let mut options = mount.super_options.split(|byte| *byte == b',');
+            if mount.kind == b"cgroup2" {
+                found.v2 = Some(point.clone());
+            } else if options.any(|option| option == b"freezer") {
+                found.freezer_v1 = Some(point.clone());
             }
             found.mounts.push(point);
         }

@@ -77,7 +77,8 @@ impl Restore<'_> {
             Ok(staged) => self.switch_to(state, target, staged).await,
             Err(e) => Err(e),
         };
-        if restored.is_err() {
+        if let Err(e) = &restored {
+            host.start_trials.examine_failure(e).await;
             sandbox.advance(state, LifeEvent::Ended);
         }
         restored.context(format!("restoring {}", sandbox.record.name))

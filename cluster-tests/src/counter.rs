@@ -1,7 +1,7 @@
 //! A server that counts in its memory, so that tests can tell whether memory has survived.
 
 use crate::TestHost;
-use crate::output::{exit_code_of, stdout_of};
+use crate::output::stdout_of;
 
 const START: &str = r#"python3 -c '
 import itertools, os, socket
@@ -14,11 +14,11 @@ pub const ASK: &str = "bash -c 'cat </dev/tcp/127.0.0.1/8000'";
 
 /// Starts the server in a sandbox, and lets it count to 1.
 pub fn start_counter(host: &TestHost, sandbox: &str) {
-    assert_eq!(exit_code_of(&host.exec(sandbox, START)), Some(0));
+    host.exec(sandbox, START);
     assert_eq!(ask_counter(host, sandbox), Some(1));
 }
 
 /// Returns the next number, or `None` if the server is gone.
 pub fn ask_counter(host: &TestHost, sandbox: &str) -> Option<u64> {
-    stdout_of(&host.exec(sandbox, ASK)).parse().ok()
+    stdout_of(&host.try_exec(sandbox, ASK)).parse().ok()
 }

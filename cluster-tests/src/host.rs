@@ -16,7 +16,7 @@ use tidepool_testing::has_happened_within;
 use crate::api::{Api, calls};
 use crate::cleanup::try_quick_cleanup;
 use crate::network::spawn_in;
-use crate::output::{CommandOutput, id_of};
+use crate::output::{CommandOutput, describe_exec, exit_code_of, id_of};
 use crate::prepared::PreparedStates;
 use crate::release::Release;
 use crate::{mount_disk, program, rootfs, run_command, wait_until};
@@ -394,8 +394,22 @@ impl TestHost {
     }
 
     /// Runs a shell script in a sandbox as one turn, and returns the document of its result. The
-    /// script itself may fail.
+    /// script must end with exit code 0.
+    #[track_caller]
     pub fn exec(&self, sandbox: &str, script: &str) -> Value {
+        let result = self.try_exec(sandbox, script);
+        assert!(
+            exit_code_of(&result) == Some(0),
+            "the script failed in {sandbox}: {script}\n{}",
+            describe_exec(&result)
+        );
+        result
+    }
+
+    /// Like [`TestHost::exec`], for a script that may fail or be killed. If the daemon refuses the
+    /// script, the document has only the field `error`.
+    #[track_caller]
+    pub fn try_exec(&self, sandbox: &str, script: &str) -> Value {
         let output = self.cli(["exec", sandbox, "--", "sh", "-c", script]);
         serde_json::from_str(&output.stdout)
             .unwrap_or_else(|e| panic!("{e}: {output:?}\n{}", self.log()))

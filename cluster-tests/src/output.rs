@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 // Exit codes of `tidepool`, as in `ErrorKind::exit_code`.
+pub const EXIT_FAILED: i32 = 1;
 pub const EXIT_INVALID: i32 = 2;
 pub const EXIT_NOT_FOUND: i32 = 10;
 pub const EXIT_CONFLICT: i32 = 11;
@@ -43,6 +44,15 @@ impl CommandOutput {
         assert_eq!(self.code, 0, "{self:?}");
         serde_json::from_str(&self.stdout).unwrap_or_else(|e| panic!("{e}: {self:?}"))
     }
+
+    /// Asserts that the command has failed with this exit code, and has `reason` on stderr.
+    #[track_caller]
+    pub fn assert_refused(&self, code: i32, reason: &str) {
+        assert!(
+            self.code == code && self.stderr.contains(reason),
+            "expected exit code {code} and {reason:?}: {self:?}"
+        );
+    }
 }
 
 /// Returns the verdict in the document of an exec.
@@ -59,10 +69,35 @@ pub fn exit_code_of(exec: &Value) -> Option<u64> {
 
 /// Decodes stdout in the document of an exec.
 pub fn stdout_of(exec: &Value) -> String {
-    let encoded = exec["stdout_base64"].as_str();
-    let encoded = encoded.unwrap_or_else(|| panic!("no stdout in {exec}"));
-    let bytes = STANDARD.decode(encoded).expect("valid base64");
-    String::from_utf8_lossy(&bytes).into_owned()
+    decode_output(exec, "stdout_base64").unwrap_or_else(|| panic!("no stdout in {exec}"))
+}
+
+/// Decodes stderr in the document of an exec.
+pub fn stderr_of(exec: &Value) -> String {
+    decode_output(exec, "stderr_base64").unwrap_or_else(|| panic!("no stderr in {exec}"))
+}
+
+fn decode_output(exec: &Value, field: &str) -> Option<String> {
+    let bytes = STANDARD.decode(exec[field].as_str()?);
+    Some(String::from_utf8_lossy(&bytes.expect("valid base64")).into_owned())
+}
+
+/// Describes the document of an exec for a failed assertion, with readable output.
+pub(crate) fn describe_exec(exec: &Value) -> String {
+    let [stdout, stderr] = ["stdout_base64", "stderr_base64"]
+        .map(|field| decode_output(exec, field).unwrap_or_default());
+    format!("stdout: {stdout}\nstderr: {stderr}\n{exec}")
+}
+
+/// Asserts that the script of an exec has exited with an error, and has `reason` on stderr.
+#[track_caller]
+pub fn assert_script_failed(exec: &Value, reason: &str) {
+    let has_failed = exit_code_of(exec).is_some_and(|code| code != 0);
+    assert!(
+        has_failed && stderr_of(exec).contains(reason),
+        "expected a failure with {reason:?}\n{}",
+        describe_exec(exec)
+    );
 }
 
 /// Returns the id in the document of a sandbox.

@@ -1,5 +1,7 @@
 //! Clients in other languages, and the commands for files and ports.
 
+mod samples;
+
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
@@ -11,7 +13,7 @@ use serde_json::Value;
 use tidepool_cluster_tests::clients::{
     ChildGuard, issue_loopback_certificate, pass_on_shared_cluster, run_lean_client,
 };
-use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, SharedHost, TestHost, run_command, wait_until};
 
 /// Reads each connection to its end, then sends the bytes back with the count of connections.
@@ -26,7 +28,7 @@ fn run_suite(script: &str, arguments: &[&str]) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("..")
         .join(script);
-    run_command(&script, &["--prepare"]);
+    run_command(&script, &[&["--prepare"], arguments].concat());
     pass_on_shared_cluster(Command::new(script).args(arguments));
 }
 
@@ -165,7 +167,7 @@ fn python_client_passes_all_other_tests() {
 fn port_and_files_reach_a_sandbox_after_its_failover() {
     let mut fleet = Fleet::new(3);
     fleet.host(2).create("a");
-    assert_eq!(exit_code_of(&fleet.host(2).exec("a", SERVER)), Some(0));
+    fleet.host(2).exec("a", SERVER);
     let mut port = fleet
         .host(0)
         .command(["port", "a", "8080", "--listen", "127.0.0.1:0"]);

@@ -4,6 +4,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use tidepool_cluster_tests::CommandOutput;
 use tidepool_cluster_tests::cluster::{TestCluster, wait_until_settled};
 use tidepool_cluster_tests::load::{AcknowledgedTurns, Load, put_and_read_back};
 use tidepool_cluster_tests::random::Random;
@@ -290,11 +291,12 @@ fn node_with_a_full_disk_blocks_no_writer_and_catches_up() {
     wait_for_turns(&load, 5);
     let ballast = cluster.nodes.data(3).join("ballast");
     let filled = Command::new("dd")
+        .env("LC_ALL", "C")
         .args(["if=/dev/zero", "bs=1M"])
         .arg(format!("of={}", ballast.display()))
         .output()
         .unwrap();
-    assert!(!filled.status.success(), "the disk is not full: {filled:?}");
+    CommandOutput::from(filled).assert_refused(1, "No space left on device");
     wait_for_turns(&load, 100);
     assert!(!cluster.nodes.has_ended(3), "a full disk ended the node");
     std::fs::remove_file(&ballast).unwrap();

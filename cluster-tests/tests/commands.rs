@@ -4,7 +4,7 @@ use std::process::{Child, Stdio};
 
 use serde_json::Value;
 use tidepool_cluster_tests::clients::ChildGuard;
-use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_cluster_tests::{SharedHost, TestHost, wait_until};
 
 /// Starts a command in sandbox `a` without waiting for it.
@@ -32,10 +32,7 @@ fn server_and_other_commands_run_side_by_side() {
     let fetch = format!("until python3 -c \"{fetch}\" 2>/dev/null; do sleep 0.1; done");
     let fetched = start(&host, "fetch", &fetch);
     // This command starts last, but `fetch` cannot end before it has written the file.
-    assert_eq!(
-        exit_code_of(&host.exec("a", "echo one > /root/log")),
-        Some(0)
-    );
+    host.exec("a", "echo one > /root/log");
     assert_eq!(stdout_of(&read_result(fetched)), "b'one\\n'\n");
 
     // The server is in the checkpoint of the other commands, and its caller may come back.

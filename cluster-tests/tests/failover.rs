@@ -15,7 +15,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::output::{
-    EXIT_NOT_FOUND, EXIT_UNAVAILABLE, exit_code_of, id_of, stdout_of,
+    EXIT_FAILED, EXIT_NOT_FOUND, EXIT_UNAVAILABLE, id_of, stdout_of,
 };
 use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, program, run_command, wait_until};
 
@@ -143,7 +143,7 @@ fn move_sends_what_processes_wrote_before_its_pause() {
 fn copy_stands_still_before_another_host_starts_its_own() {
     let mut fleet = Fleet::new(3);
     let id = id_of(&fleet.host(0).create("a"));
-    assert_eq!(exit_code_of(&fleet.host(0).exec("a", TICKER)), Some(0));
+    fleet.host(0).exec("a", TICKER);
     let ticks = || {
         let file = fleet.host(0).upper_dir(&id).join("root/ticks");
         std::fs::read_to_string(file).map_or(0, |ticks| ticks.len())
@@ -185,7 +185,7 @@ fn copy_stands_still_before_another_host_starts_its_own() {
 fn partitioned_host_stands_still_and_its_sandboxes_go_on_elsewhere() {
     let fleet = Fleet::new(3);
     let id = id_of(&fleet.host(0).create("a"));
-    assert_eq!(exit_code_of(&fleet.host(0).exec("a", TICKER)), Some(0));
+    fleet.host(0).exec("a", TICKER);
     // Host 0 reaches only one other store node, which need not be the leader.
     fleet.separate(0, 2);
     let seen = fleet
@@ -289,7 +289,7 @@ fn sandbox_that_no_host_can_restore_goes_back_only_if_it_accepts_that() {
     // By default a sandbox is never stranded, so the first command gets its answer.
     let kept = fleet
         .host(1)
-        .exec("keeps-files", "cat /root/f; pgrep sleep");
+        .exec("keeps-files", "cat /root/f && ! pgrep sleep");
     assert_eq!(stdout_of(&kept), "2\n", "{kept}");
     let shown = fleet.host(1).cli(["sandbox", "show", "keeps-files"]).json();
     assert!(
@@ -457,12 +457,13 @@ fn stopped_sandbox_stays_stopped_after_a_failed_rollback() {
         .json();
     host.exec("a", "touch /root/unwanted");
     host.cli(["sandbox", "rm", "a"]).json();
-    let refusal = host.exec("a", "true")["error"]["message"].clone();
-    assert!(refusal.is_string());
+    let refusal = host.try_exec("a", "true")["error"]["message"].clone();
+    assert!(refusal.to_string().contains("is not running"), "{refusal}");
     std::fs::remove_dir(&dir).unwrap();
-    assert_ne!(host.cli(["rollback", "a", "--to", "@1"]).code, 0);
+    let failed = host.cli(["rollback", "a", "--to", "@1"]);
+    failed.assert_refused(EXIT_FAILED, "No such file or directory");
     std::fs::create_dir(&dir).unwrap();
-    assert_eq!(host.exec("a", "true")["error"]["message"], refusal);
+    assert_eq!(host.try_exec("a", "true")["error"]["message"], refusal);
     host.cli(["rollback", "a", "--to", "@1"]).json();
     assert_eq!(stdout_of(&host.exec("a", "ls /root")), "");
 }

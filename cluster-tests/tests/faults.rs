@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tidepool_cluster_tests::output::{
-    EXIT_CORRUPTION, EXIT_INVALID, EXIT_UNAVAILABLE, exit_code_of, id_of, stdout_of,
+    EXIT_CORRUPTION, EXIT_FAILED, EXIT_INVALID, EXIT_UNAVAILABLE, exit_code_of, id_of, stdout_of,
 };
 use tidepool_cluster_tests::plain_runc::find_runc;
 use tidepool_cluster_tests::{TestHost, rootfs, wait_until};
@@ -54,7 +54,7 @@ fn process_that_cannot_be_dumped_leaves_files_and_results_committed() {
         "{lost}"
     );
     assert_eq!(
-        stdout_of(&host.exec("b", "cat /root/f; pgrep sleep")),
+        stdout_of(&host.exec("b", "cat /root/f && ! pgrep sleep")),
         "work\n"
     );
 
@@ -115,10 +115,7 @@ fn process_that_cannot_be_dumped_fails_the_turn_on_request_and_the_sandbox_keeps
     );
     host.wait_for_end_of_condition("turns_unprotected");
     host.kill_and_restore("a");
-    assert_eq!(
-        exit_code_of(&host.exec("a", "test -e /root/kept -a -e /tmp/traced")),
-        Some(0)
-    );
+    host.exec("a", "test -e /root/kept -a -e /tmp/traced");
 }
 
 #[test]
@@ -153,7 +150,7 @@ fn host_without_criu_commits_files_and_refuses_processes() {
     );
     assert_eq!(after["turn"]["verdict"], "files", "{after}");
     host.cli(["restore", "--force", "a"]).json();
-    assert_eq!(exit_code_of(&host.exec("a", "grep -q 2 /root/f")), Some(0));
+    host.exec("a", "grep -q 2 /root/f");
 }
 
 #[test]
@@ -248,8 +245,7 @@ fn restore_from_damaged_chunks_is_refused() {
     ] {
         let failed = host.cli(command);
         assert_eq!(failed.code, EXIT_CORRUPTION, "{failed:?}");
-        let noise = host.exec("a", "test $(stat -c %s /root/noise) = 3000000");
-        assert_eq!(exit_code_of(&noise), Some(0), "{noise}");
+        host.exec("a", "test $(stat -c %s /root/noise) = 3000000");
     }
     host.kill_sandbox(&id);
     host.wait_until_dead("a");
@@ -261,7 +257,7 @@ fn restore_from_damaged_chunks_is_refused() {
     left.retain(|l| l.contains(&id));
     assert_eq!(left, Vec::<String>::new());
     // A sandbox without damaged chunks keeps working.
-    assert_eq!(exit_code_of(&host.exec("b", "true")), Some(0));
+    host.exec("b", "true");
 
     host.cli(["scrub", "start"]).json();
     let damage = host.wait_for_condition("data_damaged");
@@ -298,12 +294,9 @@ fn turn_on_a_full_disk_fails_and_succeeds_after_space_is_freed() {
     ]);
     assert_eq!(freed.code, 0, "{freed:?}\n{}", host.log());
     host.cli(["restore", "--force", "a"]).json();
-    assert_eq!(
-        exit_code_of(&host.exec(
-            "a",
-            "grep -q kept /root/kept && grep -q more /root/more && test ! -e /root/big"
-        )),
-        Some(0)
+    host.exec(
+        "a",
+        "grep -q kept /root/kept && grep -q more /root/more && test ! -e /root/big",
     );
 }
 
@@ -330,7 +323,7 @@ exit 1"#,
     host.import_small();
     fs::write(&armed, "").expect("written");
     let create = || host.cli(["sandbox", "create", "a", "small"]);
-    assert_ne!(create().code, 0);
+    create().assert_refused(EXIT_FAILED, "runc");
     let log = host.log();
     assert!(log.contains("cannot delete unfinished sandbox"), "{log}");
     fs::remove_file(filler).expect("the disk was filled");
@@ -360,7 +353,7 @@ fn death_of_the_daemon_during_an_import_leaves_no_partial_image() {
     }
     host.import_small();
     host.create("a");
-    assert_eq!(exit_code_of(&host.exec("a", "true")), Some(0));
+    host.exec("a", "true");
 }
 
 #[test]

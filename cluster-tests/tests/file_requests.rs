@@ -3,7 +3,7 @@
 use std::fs;
 
 use tidepool_cluster_tests::SharedHost;
-use tidepool_cluster_tests::output::{exit_code_of, stdout_of};
+use tidepool_cluster_tests::output::stdout_of;
 
 /// Keeps making and removing files in `/logs`, beside 100 that stay.
 const CHURN: &str = "mkdir /logs; cd /logs; for i in $(seq 100); do echo $i >keep$i; done
@@ -33,7 +33,7 @@ fn copies_need_no_workdir_follow_links_and_skip_vanished_files() {
     let refused = host.cli(["cp", &local("project/."), "a:/code/new"]);
     assert!(refused.stderr.contains("cache"), "{refused:?}");
 
-    assert_eq!(exit_code_of(&host.exec("a", CHURN)), Some(0));
+    host.exec("a", CHURN);
     for round in 0..3 {
         let out = local(&format!("out{round}"));
         host.cli(["cp", "a:/logs", &out]).json();

@@ -7,7 +7,7 @@ mod served_disks;
 use std::collections::BTreeSet;
 
 use serde_json::Value;
-use tidepool_cluster_tests::output::{EXIT_CONFLICT, exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::output::{EXIT_CONFLICT, id_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, SharedHost};
 
 /// Returns the values of a field of each fork.
@@ -28,7 +28,7 @@ fn eight_agents_on_two_hosts_share_their_image_and_repository() {
     let host = fleet.host(0);
     host.create("agent");
     let clone = "mkdir /repository; head -c 30M /dev/urandom > /repository/pack";
-    assert_eq!(exit_code_of(&host.exec("agent", clone)), Some(0));
+    host.exec("agent", clone);
     let fork = ["fork", "agent", "agent", "--count", "7", "--key", "k"];
     let forks = host.cli(fork).json();
     assert_eq!(forks["failed"], serde_json::json!([]));

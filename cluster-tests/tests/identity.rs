@@ -1,7 +1,7 @@
 //! Programs that remember the numbers of their files go on after restores and forks.
 
 use tidepool_cluster_tests::counter::ask_counter;
-use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, SharedHost, TestHost, rootfs, run_command};
 
 /// Answers each connection with a number, like the counter. It keeps a connection to each database
@@ -41,7 +41,7 @@ fn open_sqlite_databases_keep_every_commit_over_restores_and_forks() {
     run_command("sh", &["-ec", script, rootfs().to_str().unwrap(), &image]);
     host.cli(["image", "import", "small", &image]).json();
     host.create("a");
-    assert_eq!(exit_code_of(&host.exec("a", SERVER)), Some(0));
+    host.exec("a", SERVER);
     assert_eq!(ask_counter(&host, "a"), Some(1));
     let check = |name: &str, rows: u64| {
         for n in rows - 1..=rows {
@@ -75,7 +75,6 @@ for d in "/root/moved", "/root/d": print(sorted((e.name, e.inode()) for e in os.
 
 fn list_numbers(host: &TestHost, sandbox: &str) -> Vec<String> {
     let listed = host.exec(sandbox, LIST_NUMBERS);
-    assert_eq!(exit_code_of(&listed), Some(0), "{listed}");
     stdout_of(&listed).lines().map(String::from).collect()
 }
 
@@ -89,11 +88,10 @@ fn files_keep_their_numbers_in_restores_forks_and_on_another_host() {
     let mut fleet = Fleet::new(3);
     let host = fleet.host(0);
     host.create("a");
-    let made = host.exec(
+    host.exec(
         "a",
         &format!("set -e; {MAKE_FILES}; sleep 1000 <f >&- 2>&- &"),
     );
-    assert_eq!(exit_code_of(&made), Some(0), "{made}");
     let before = list_numbers(host, "a");
     assert!(before.len() > 1000, "{before:?}");
     let forked = host.cli(["fork", "a", "b"]).json();
@@ -149,7 +147,8 @@ fn files_keep_their_times_and_listings_go_on_after_a_restore() {
     host.create("a");
     host.exec("a", MAKE_FILES);
     host.exec("a", "mv /root/d/e /root/e");
-    let list = "find /root /etc -exec stat -c '%n %y %z %w' {} +; cat /etc/gitconfig";
+    let list = "find /root /etc -exec stat -c '%n %y %z %w' {} + &&
+        if [ -e /etc/gitconfig ]; then cat /etc/gitconfig; fi";
     let before = stdout_of(&host.exec("a", list));
     assert!(!before.contains("trustctime"));
     host.cli(["restore", "--force", "a"]).json();
@@ -157,7 +156,7 @@ fn files_keep_their_times_and_listings_go_on_after_a_restore() {
     let idle = host.exec("a", "cd /root; chmod u+r f; ln f g; rm g; chmod u+r d");
     assert_eq!(idle["turn"]["verdict"], "clean", "{idle}");
 
-    assert_eq!(exit_code_of(&host.exec("a", PAUSE_LISTINGS)), Some(0));
+    host.exec("a", PAUSE_LISTINGS);
     host.cli(["fork", "a", "b"]).json();
     for name in ["a", "b"] {
         let said = host.exec(name, "echo > /tmp/go; cat /tmp/said");

@@ -4,8 +4,8 @@
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
-use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
-use tidepool_cluster_tests::{SharedHost, TestHost};
+use tidepool_cluster_tests::output::{assert_script_failed, exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::{CommandOutput, SharedHost, TestHost};
 
 /// A user without any rights.
 const NOBODY: &str = "65534";
@@ -14,11 +14,10 @@ const NOBODY: &str = "65534";
 fn user_of_the_host_cannot_run_setuid_program_of_a_sandbox() {
     let host = TestHost::new();
     let id = id_of(&host.create("a"));
-    let made = host.exec(
+    host.exec(
         "a",
         "cp /bin/sh /root/sh; chmod 4755 /root/sh; chmod 755 /root",
     );
-    assert_eq!(made["status"]["code"], 0, "{made}");
     let dir = host.sandbox_dir(&id);
     for program in ["disk/upper/root/sh", "merged/root/sh"] {
         let program = dir.join(program);
@@ -26,12 +25,14 @@ fn user_of_the_host_cannot_run_setuid_program_of_a_sandbox() {
         assert_ne!(mode & 0o4000, 0, "it is setuid");
         // `setpriv` starts a shell first, so no right of root is left when `program` starts.
         let run = Command::new("setpriv")
+            .env("LC_ALL", "C")
             .args(["--reuid", NOBODY, "--regid", NOBODY, "--clear-groups"])
             .args(["sh", "-c", "exec \"$0\" -c 'id -u'"])
             .arg(&program)
             .output()
             .expect("setpriv runs");
-        assert!(!run.status.success(), "{}: {run:?}", program.display());
+        // A shell exits with 126 if it cannot execute a program.
+        CommandOutput::from(run).assert_refused(126, "Permission denied");
     }
     let mounts = std::fs::read_to_string("/proc/self/mounts").expect("the mounts");
     // The closed state directory stopped the user above. `nosuid` is a second barrier.
@@ -57,10 +58,11 @@ fn root_inside_cannot_change_devices_of_the_host() {
     let before = std::fs::metadata("/dev/null").expect("there").permissions();
     let change =
         "for f in /dev/null /proc/kcore /proc/keys /proc/timer_list; do chmod 640 $f; done";
-    host.exec("a", change);
+    let changed = host.try_exec("a", change);
     let after = std::fs::metadata("/dev/null").expect("there").permissions();
     std::fs::set_permissions("/dev/null", before.clone()).expect("as it was");
     assert_eq!(after, before);
+    assert_script_failed(&changed, "Operation not permitted");
 }
 
 #[test]
@@ -107,10 +109,12 @@ fn nested_namespaces_work_only_on_request_and_their_changes_are_kept() {
         .json();
     let confined = "unshare --map-root-user --mount --pid --net --fork --mount-proc sh -ec \
         'mount -t tmpfs none /tmp; echo $$ >> /root/pids'";
-    assert_eq!(exit_code_of(&host.exec("plain", confined)), Some(1));
+    let refused = host.try_exec("plain", confined);
+    assert_eq!(exit_code_of(&refused), Some(1));
+    assert_script_failed(&refused, "unshare failed: Operation not permitted");
     host.exec("a", "sleep infinity >/dev/null 2>&1 &");
     for expected in ["1\n", "1\n1\n"] {
-        assert_eq!(exit_code_of(&host.exec("a", confined)), Some(0));
+        host.exec("a", confined);
         assert_eq!(host.kill_and_restore("a")["processes_restored"], 1);
         assert_eq!(stdout_of(&host.exec("a", "cat /root/pids")), expected);
     }

@@ -11,7 +11,7 @@ mod retention;
 use std::process::Stdio;
 
 use serde_json::Value;
-use tidepool_cluster_tests::output::{EXIT_UNAVAILABLE, exit_code_of, id_of};
+use tidepool_cluster_tests::output::{EXIT_UNAVAILABLE, assert_script_failed, exit_code_of, id_of};
 use tidepool_cluster_tests::{SharedHost, TestHost, wait_until};
 
 /// Keeps 100 MiB in memory and tells when it has them.
@@ -33,20 +33,12 @@ fn count_free_mib(host: &TestHost) -> u64 {
 }
 
 fn assert_turn_commits(host: &TestHost, name: &str) {
-    let done = host.exec(name, "date > /root/date");
-    assert_eq!(exit_code_of(&done), Some(0), "{done}");
+    host.exec(name, "date > /root/date");
 }
 
 /// Runs a script that must succeed as a whole.
 fn run(host: &TestHost, name: &str, script: &str) -> Value {
-    let done = host.exec(name, script);
-    assert_eq!(
-        exit_code_of(&done),
-        Some(0),
-        "{script}: {done}\n{}",
-        host.log()
-    );
-    done
+    host.exec(name, script)
 }
 
 #[test]
@@ -137,8 +129,11 @@ fn fork_bomb_finds_no_more_processes_than_its_limit() {
     }
     host.cli(["restore", "--force", "bomb"]).json();
     exec.wait().expect("it ended with its sandbox");
-    let count = "for i in $(seq 200); do sleep 1 & done 2>/dev/null; wait; true";
-    host.exec("bomb", count);
+    // The newest checkpoint may hold the bomb, which would leave no pid for a script.
+    host.cli(["rollback", "bomb", "--to", "@1"]).json();
+    let too_many = r#"trap 'kill $pids' EXIT
+        for i in $(seq 200); do sleep 1000 >/dev/null 2>&1 & pids="$pids $!"; done"#;
+    assert_script_failed(&host.try_exec("bomb", too_many), "Cannot fork");
     let limit = host.cli(["sandbox", "show", "bomb"]).json();
     assert_eq!(limit["limits"]["pids"], 100, "{limit}");
     assert_turn_commits(&host, "neighbour");

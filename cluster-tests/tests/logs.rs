@@ -5,7 +5,7 @@ use std::fs::File;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use tidepool_cluster_tests::clients::ChildGuard;
-use tidepool_cluster_tests::output::{EXIT_INVALID, EXIT_NOT_FOUND, exit_code_of};
+use tidepool_cluster_tests::output::{EXIT_INVALID, EXIT_NOT_FOUND};
 use tidepool_cluster_tests::{SharedHost, TestHost, wait_until};
 use tidepool_proto::api::logs::LogEntry;
 
@@ -15,11 +15,10 @@ pub(crate) const SERVER: &str = "mkfifo /root/in /root/out
 
 /// Lets [`SERVER`] print a word.
 pub(crate) fn serve(host: &TestHost, name: &str, word: &str) {
-    let served = host.exec(
+    host.exec(
         name,
         &format!("echo {word} >/root/in; cat /root/out >/dev/null"),
     );
-    assert_eq!(exit_code_of(&served), Some(0), "{served}");
 }
 
 /// Joins the whole lines of `logs --json`. Error output is in capitals.

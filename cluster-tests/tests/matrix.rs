@@ -93,7 +93,6 @@ impl Column {
     #[track_caller]
     fn run(&self, sandbox: &str, script: &str) -> String {
         let result = self.host.exec(sandbox, script);
-        assert_eq!(exit_code_of(&result), Some(0), "{script}: {result}");
         stdout_of(&result).trim_end().to_owned()
     }
 }
@@ -279,7 +278,7 @@ fn try_patch(column: &Column) -> Outcome {
 
 fn try_egress(column: &Column) -> Outcome {
     let warnings = column.create("b", "--allow good.test")?;
-    let denied = column.host.exec("b", "getent hosts bad.test");
+    let denied = column.host.try_exec("b", "getent hosts bad.test");
     assert_eq!(exit_code_of(&denied), Some(2), "{denied}");
     assert!(
         denied["turn"].to_string().contains("do not allow bad.test"),

@@ -6,7 +6,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use tidepool_cluster_tests::output::{
-    EXIT_CONFLICT, EXIT_INVALID, EXIT_NOT_FOUND, EXIT_UNAVAILABLE, id_of, stdout_of, verdict_of,
+    EXIT_CONFLICT, EXIT_INVALID, EXIT_NOT_FOUND, EXIT_UNAVAILABLE, assert_script_failed, id_of,
+    stdout_of, verdict_of,
 };
 use tidepool_cluster_tests::{SharedHost, TestHost, rootfs, wait_until};
 
@@ -30,7 +31,6 @@ fn start_counter(host: &TestHost, sandbox: &str) {
          for i in $(seq 100); do python3 -c 'import socket; socket.create_connection((\"127.0.0.1\", 9000))' 2>/dev/null && exit 0; sleep 0.05; done; exit 1"
     );
     let started = host.exec(sandbox, &script);
-    assert_eq!(started["status"]["code"], 0, "{started}");
     assert_eq!(verdict_of(&started), "full", "{started}");
 }
 
@@ -69,7 +69,7 @@ fn turn_verdict_matches_the_changes_of_the_turn() {
     assert_eq!(verdict_of(&nothing), "clean", "{nothing}");
 
     // A failed command is a normal turn.
-    let failed = host.exec("a", "exit 3");
+    let failed = host.try_exec("a", "exit 3");
     assert_eq!(failed["status"]["code"], 3);
     assert_eq!(verdict_of(&failed), "clean");
 
@@ -204,14 +204,14 @@ fn rollback_and_fork_restore_the_given_checkpoint() {
     let forked = host.cli(["fork", "a", "b", "--checkpoint", to]).json();
     assert_eq!(forked["verified"], true);
     assert_eq!(
-        stdout_of(&host.exec("b", "cat /root/f; ls /root/g 2>/dev/null")),
+        stdout_of(&host.exec("b", "cat /root/f && test ! -e /root/g")),
         "one\n"
     );
 
     let back = host.cli(["rollback", "a", "--to", to]).json();
     assert_eq!(back["checkpoint"], to);
     assert_eq!(
-        stdout_of(&host.exec("a", "cat /root/f; ls /root/g 2>/dev/null")),
+        stdout_of(&host.exec("a", "cat /root/f && test ! -e /root/g")),
         "one\n"
     );
     host.exec("a", "echo three > /root/f");
@@ -346,7 +346,9 @@ fn invalid_request_has_the_exit_code_of_its_error() {
     // Refused requests did not change the sandbox.
     assert_eq!(stdout_of(&host.exec("a", "echo fine")), "fine\n");
     let missing = host.cli(["exec", "a", "--", "/no/such/program"]);
-    assert_ne!(missing.code, 0);
+    assert_eq!(missing.code, 127, "{missing:?}");
+    let missing = serde_json::from_str(&missing.stdout).unwrap();
+    assert_script_failed(&missing, "No such file or directory");
     assert_eq!(stdout_of(&host.exec("a", "echo fine")), "fine\n");
 }
 

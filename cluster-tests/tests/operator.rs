@@ -413,13 +413,15 @@ async fn scrub_reports_a_damaged_chunk_until_an_upload_heals_it() {
     );
     assert!(found.stderr.contains(&name.to_string()), "{found:?}");
     assert_eq!(store.run("scrub status").code, EXIT_CORRUPTION);
-    assert!(client.get(&[*name]).await.is_err());
+    let refused = client.get(&[*name]).await.unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::Corruption, "{refused}");
 
     // The damage is still known after a restart. An upload of the same data heals it.
     drop(client);
     store.restart();
     let client = store.client().await;
-    assert!(client.get(&[*name]).await.is_err());
+    let refused = client.get(&[*name]).await.unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::Corruption, "{refused}");
     let session = SessionId([1; 16]);
     assert_eq!(
         client.pin(session, &[*name]).await.unwrap().missing,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tidepool_cluster_tests::agents::{ScriptedModel, TestAgent};
-use tidepool_cluster_tests::output::{EXIT_NOT_FOUND, EXIT_UNAVAILABLE, exit_code_of, stdout_of};
+use tidepool_cluster_tests::output::{EXIT_NOT_FOUND, EXIT_UNAVAILABLE, stdout_of};
 use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, wait_until};
 use tidepool_model_server::script::Script;
 use tidepool_model_server::server::Behavior;
@@ -33,8 +33,7 @@ held = b"x" * ({mib} << 20)
 open("/root/pids", "a").write(f"{{os.getpid()}}\n"); time.sleep(1000)' >/dev/null 2>&1 &
 until [ -s /root/pids ]; do sleep 0.02; done"#
     );
-    let held = host.exec(name, &script);
-    assert_eq!(exit_code_of(&held), Some(0), "{held}");
+    host.exec(name, &script);
 }
 
 fn assert_holds_memory(host: &TestHost, name: &str) {

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::Value;
 use tidepool_cluster_tests::counter::{ask_counter, start_counter};
-use tidepool_cluster_tests::output::{id_of, stdout_of, verdict_of};
+use tidepool_cluster_tests::output::{EXIT_UNAVAILABLE, id_of, stdout_of, verdict_of};
 use tidepool_cluster_tests::plain_runc::find_runc;
 use tidepool_cluster_tests::{CommandOutput, TestHost, wait_until};
 
@@ -143,7 +143,7 @@ fn fork_whose_daemon_dies_after_the_commit_starts_with_the_next_daemon() {
     host.exec("a", "echo kept >/root/note");
     fs::write(&victim, host.daemon_pid().to_string()).unwrap();
     let fork = "fork a b --key once --checkpoint @2";
-    assert_ne!(run_cli(&host, fork).code, 0);
+    run_cli(&host, fork).assert_refused(EXIT_UNAVAILABLE, "connection");
     host.kill();
     host.start();
     assert_eq!(run_cli(&host, fork).json()["sandbox"]["state"], "running");

@@ -100,7 +100,7 @@ while True: time.sleep(0.01)' >/dev/null 2>&1 &";
     host.exec("a", "rm /root/task");
     host.kill_and_restore("a");
     wait_until("the restored server has seen the file", || {
-        stdout_of(&host.exec("a", "pgrep -c has-seen")) == "1\n"
+        stdout_of(&host.try_exec("a", "pgrep -c has-seen")) == "1\n"
     });
 }
 
@@ -137,6 +137,6 @@ os.fork() or (os.read(fd, 4096), os.mkdir(\"/root/seen\"))' >/dev/null 2>&1";
     host.kill_and_restore("a");
     host.exec("a", "touch /root/new/dir/file");
     wait_until("the watcher sees the file", || {
-        exit_code_of(&host.exec("a", "test -e /root/seen")) == Some(0)
+        exit_code_of(&host.try_exec("a", "test -e /root/seen")) == Some(0)
     });
 }

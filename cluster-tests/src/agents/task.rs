@@ -61,8 +61,9 @@ impl Task {
         (0..Self::STEPS).map(lines).collect()
     }
 
+    /// Returns the log, which is empty if no step has begun.
     pub fn read_log(host: &TestHost, sandbox: &str) -> String {
-        stdout_of(&host.exec(sandbox, "cat /workspace/log"))
+        stdout_of(&host.try_exec(sandbox, "cat /workspace/log"))
     }
 
     /// Returns whether a step has begun in the sandbox with this id. Ends no turn.

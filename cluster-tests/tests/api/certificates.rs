@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use tidepool_cluster_tests::{TestHost, program, run_command, wait_until};
+use tidepool_cluster_tests::output::{EXIT_FAILED, EXIT_UNAVAILABLE};
+use tidepool_cluster_tests::{CommandOutput, TestHost, program, run_command, wait_until};
 
 use super::operators::{run, run_as};
 use super::{ADDR, issue, with_listening_host};
@@ -29,6 +30,11 @@ fn read_warnings(host: &TestHost) -> String {
     run(host, "status").json()["warnings"].to_string()
 }
 
+/// Returns whether a request has failed because the host calls its certificate expired.
+fn is_refused_as_expired(asked: &CommandOutput) -> bool {
+    asked.code == EXIT_FAILED && asked.stderr.contains("it has expired")
+}
+
 #[test]
 fn hosts_certificate_renews_itself_and_a_users_warns_before_it_expires() {
     with_listening_host(|first, scratch| {
@@ -51,7 +57,7 @@ fn hosts_certificate_renews_itself_and_a_users_warns_before_it_expires() {
                 asked.stderr.contains("warning: the certificate in"),
                 "{asked:?}"
             );
-            asked.code != 0
+            is_refused_as_expired(&asked)
         });
         // The first certificate of the host was older. A start needs the saved successor.
         second.stop();
@@ -93,7 +99,7 @@ fn host_with_read_only_files_keeps_its_renewed_certificate_in_its_state() {
         second.start();
         let later = issue_short(first, "user", scratch);
         wait_until("both have expired", || {
-            run_as(first, &later, "image list").code != 0
+            is_refused_as_expired(&run_as(first, &later, "image list"))
         });
         second.stop();
         run_command("umount", &[&files]);
@@ -127,7 +133,8 @@ fn revoked_user_loses_its_running_command_and_is_refused() {
         )
         .json();
         assert_eq!(revoked["state"], "revoked");
-        assert!(!running.wait_with_output().unwrap().status.success());
+        let cut_off = CommandOutput::wait_for(running);
+        cut_off.assert_refused(EXIT_UNAVAILABLE, "connection to the host daemon was lost");
         let refused = run_as(host, &user, "image list");
         assert!(refused.stderr.contains("it was revoked"), "{refused:?}");
         assert_eq!(run(host, "certificate list").json()[0], revoked);

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use tidepool_cluster_tests::output::{EXIT_INVALID, id_of};
+use tidepool_cluster_tests::output::{EXIT_CONFLICT, EXIT_INVALID, id_of};
 use tidepool_cluster_tests::{CommandOutput, TestHost, wait_until};
 use tidepool_proto::api::events::{EventPage, LoggedEvent};
 
@@ -79,7 +79,7 @@ fn log_tells_who_did_what_and_keeps_the_requests_of_operators_from_users() {
         ] {
             run(host, line).json();
         }
-        assert_ne!(run(host, "fork web twin").code, 0);
+        run(host, "fork web twin").assert_refused(EXIT_CONFLICT, "has the name twin");
         follower.read_until("retention.applied");
         run_as(host, &user, "sandbox rm web --forget").json();
 

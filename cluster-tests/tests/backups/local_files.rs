@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use tidepool_cluster_tests::output::EXIT_UNAVAILABLE;
 use tidepool_cluster_tests::{TestHost, run_command};
 
 use super::run;
@@ -43,7 +44,7 @@ fn backups_do_not_begin_anew_while_their_disk_or_directory_is_gone() {
     .json();
     run(&host, "backup create").json();
     drop(mount);
-    assert_ne!(run(&host, "backup create").code, 0);
+    run(&host, "backup create").assert_refused(EXIT_UNAVAILABLE, "is not mounted");
     assert!(
         host.wait_for_condition("backup_failed")
             .message

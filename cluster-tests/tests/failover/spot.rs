@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 use tidepool_cluster_tests::cloud::{CLOUDS, CloudImitation};
-use tidepool_cluster_tests::output::{id_of, stdout_of};
+use tidepool_cluster_tests::output::{EXIT_FAILED, id_of, stdout_of};
 use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, wait_until};
 
 use super::host_of;
@@ -75,12 +75,13 @@ fn spot_host_has_only_a_hosts_rights_and_evacuates_at_the_notice_of_each_cloud()
     let nodes = fleet.host(0).cli(["node", "list"]).json();
     assert_eq!(nodes.as_array().unwrap().len(), 1, "{nodes}");
     assert!(!spot.state().join("store").exists());
-    for request in [
-        &["host", "invite"][..],
-        &["host", "invite", "--spot"],
-        &["gc"],
+    for (request, reason) in [
+        ("host invite", "role host does not allow"),
+        ("host invite --spot", "role host does not allow"),
+        ("gc run", "no operator's rights"),
     ] {
-        assert_ne!(spot.cli(request).code, 0, "{request:?}");
+        spot.cli(request.split(' '))
+            .assert_refused(EXIT_FAILED, reason);
     }
 
     // The drain of an operator outlasts the notice, whose note is gone then.

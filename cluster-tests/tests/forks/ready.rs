@@ -3,7 +3,7 @@
 use serde_json::Value;
 use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::host::is_init;
-use tidepool_cluster_tests::output::{EXIT_INVALID, id_of, stdout_of};
+use tidepool_cluster_tests::output::{EXIT_CONFLICT, EXIT_INVALID, id_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, TestHost, wait_until};
 
 use crate::failover::leases::is_frozen;
@@ -148,7 +148,8 @@ fn harmed_or_unlike_instance_is_not_taken_and_memory_comes_first() {
     assert_eq!(partial.code, 3, "{partial:?}");
     assert!(partial.stdout.contains("cannot spare") && count_instances(&host) > 3);
     for name in ["bare", "f"] {
-        host.exec(name, "head -c 40M /dev/zero >/dev/shm/full");
+        // The shortage that this causes may also end the script.
+        host.try_exec(name, "head -c 40M /dev/zero >/dev/shm/full");
     }
     wait_until("only the sandboxes are left", || {
         count_instances(&host) == 3
@@ -162,7 +163,8 @@ fn stock_outlasts_a_refused_fork_and_ends_with_a_resize_or_a_move() {
     let host = fleet.host(0);
     run(host, "sandbox create a --image small --host host-0");
     run(host, "checkpoint ready a @1 --forks 1 --ttl 1h");
-    assert_ne!(host.cli("fork a a --checkpoint @1".split(' ')).code, 0);
+    let refused = host.cli("fork a a --checkpoint @1".split(' '));
+    refused.assert_refused(EXIT_CONFLICT, "has the name a");
     let count = || run(host, "checkpoint ready a @1")["forks"].clone();
     wait_until("the stock is full again", || count() == 1);
     run(host, "sandbox resize a --cpus 1");

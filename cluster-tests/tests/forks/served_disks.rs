@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use tidepool_cluster_tests::output::{
-    CommandOutput, EXIT_CORRUPTION, exit_code_of, id_of, stdout_of,
+    CommandOutput, EXIT_CORRUPTION, EXIT_UNAVAILABLE, exit_code_of, id_of, stdout_of,
 };
 use tidepool_cluster_tests::{TestHost, run_command, wait_until};
 
@@ -89,9 +89,7 @@ fn start_served() -> (TestHost, String) {
 }
 
 fn run_inside(host: &TestHost, script: &str) -> serde_json::Value {
-    let ran = host.exec("a", script);
-    assert_eq!(exit_code_of(&ran), Some(0), "{ran}");
-    ran
+    host.exec("a", script)
 }
 
 /// Waits for the server of a disk and its twin. Returns their pids in that order.
@@ -269,7 +267,7 @@ fn sandbox_ends_when_it_needs_lost_contents_and_its_restore_is_refused() {
     flip_bits(&host);
     host.start();
     let failed = host.cli(["exec", "a", "--", "cp", "/root/c", "/root/copy"]);
-    assert_ne!(failed.code, 0, "{failed:?}");
+    failed.assert_refused(EXIT_UNAVAILABLE, "restore");
     wait_until("its restore has failed", || {
         host.log().contains("cannot restore a sandbox")
     });
@@ -373,7 +371,8 @@ fn stop_gives_the_store_the_files_back_that_it_has_found_damaged() {
     let write = "head -c 2M /dev/urandom >/root/f; sha1sum /root/f";
     let sum = stdout_of(&host.exec("a", write));
     damage_contents(&host, &spared);
-    assert_ne!(host.cli(["fork", "a", "b", "--verify"]).code, 0);
+    let refused = host.cli(["fork", "a", "b", "--verify"]);
+    refused.assert_refused(EXIT_CORRUPTION, "chunk");
     host.wait_for_condition("damage_found");
     host.cli(["sandbox", "stop", "a"]).json();
     host.cli(["restore", "a", "--verify"]).json();

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tidepool_cluster_tests::api::calls;
-use tidepool_cluster_tests::output::{EXIT_INVALID, exit_code_of, verdict_of};
+use tidepool_cluster_tests::output::{EXIT_INVALID, EXIT_NOT_FOUND, exit_code_of, verdict_of};
 use tidepool_cluster_tests::{SharedHost, TestHost, wait_until};
 
 use super::{ASK, build_request, create_group, describe_pair, exec_in, run, run_in};
@@ -84,7 +84,8 @@ fn check_dumps(host: &TestHost) {
 fn check_requests(host: &TestHost) {
     let read = host.cli(["cp", "--service=db", "g:/root/own", "-"]);
     assert_eq!(read.stdout, "db\n", "{read:?}");
-    assert_ne!(host.cli(["cp", "g:/root/own", "-"]).code, 0);
+    let of_default = host.cli(["cp", "g:/root/own", "-"]);
+    of_default.assert_refused(EXIT_NOT_FOUND, "/root/own");
     assert_eq!(read_log(host, "g --service db"), "listening\n");
     let api = host.api();
     let tunnel = api.ask(calls::open_port_of("g", Some("db"), 5000));

@@ -106,7 +106,8 @@ fn result_returns_before_its_checkpoint_and_the_next_command_after_it() {
 
     // Input cannot be sent twice, and a killed command would end differently.
     let with_input = host.cli(["exec", "a", "-i", "--", "cat"]).json();
-    let killed = host.exec("a", "kill -9 $$");
+    let killed = host.try_exec("a", "kill -9 $$");
+    assert_eq!(killed["status"]["signal"], 9, "{killed}");
     host.create("default");
     for result in [with_input, killed, host.exec("default", "true")] {
         assert!(result["turn"]["turn"].is_u64(), "{result}");

@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
-use tidepool_cluster_tests::output::{EXIT_INVALID, exit_code_of, stdout_of};
+use tidepool_cluster_tests::output::{EXIT_INVALID, assert_script_failed, stdout_of};
 use tidepool_cluster_tests::{CommandOutput, Fleet, SharedHost, TestHost, program, wait_until};
 
 use super::{create_with, run};
@@ -43,7 +43,7 @@ fn raised_limits_apply_at_once_and_last_and_processes_stay() {
     let id = create_with(&host, "a", &limits);
     run(&host, "a", SERVER);
     let early = run(&host, "a", "touch /root/early")["turn"]["checkpoint"].clone();
-    assert_ne!(exit_code_of(&host.exec("a", TAKE_DISK)), Some(0));
+    assert_script_failed(&host.try_exec("a", TAKE_DISK), "No space left on device");
     let killed = Command::new(program("tidepool"))
         .env_remove("TIDEPOOL_HOSTS")
         .arg("--socket")

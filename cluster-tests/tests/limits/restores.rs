@@ -47,7 +47,7 @@ fn sandbox_at_its_limit_of_pids_or_memory_is_restored_under_that_limit() {
     run(&host, "pids", TAKE_PIDS);
     wait_until("all pids are taken", || host.processes(&id).len() == 8);
     create_with(&host, "memory", &["--memory", "24M"]);
-    host.exec("memory", FILL_MEMORY);
+    host.try_exec("memory", FILL_MEMORY);
 
     check_forks(&host);
 }
@@ -74,7 +74,7 @@ fn check_forks(host: &TestHost) {
     let file = fs::File::options().write(true).truncate(true).open(&fill);
     drop(file.expect("it is emptied"));
     run(host, &id, "true");
-    host.exec(&id, FILL_MEMORY);
+    host.try_exec(&id, FILL_MEMORY);
     assert!((16..24).contains(&read_mib()), "{}", read_mib());
 }
 

@@ -1,9 +1,7 @@
 //! Retention as an operator uses it on a host: on a small disk, and on single checkpoints.
 
 use serde_json::{Value, json};
-use tidepool_cluster_tests::output::{
-    EXIT_INVALID, EXIT_NOT_FOUND, exit_code_of, stdout_of, verdict_of,
-};
+use tidepool_cluster_tests::output::{EXIT_INVALID, EXIT_NOT_FOUND, stdout_of, verdict_of};
 use tidepool_cluster_tests::{CommandOutput, TestHost, wait_until};
 
 fn run_cli(host: &TestHost, line: &str) -> CommandOutput {
@@ -27,7 +25,7 @@ fn full_disk_is_announced_and_an_automatic_rule_keeps_turns_going() {
     host.wait_for_condition("retention_manual");
     let mut turns = 0;
     while !read_warnings().contains("is nearly full") {
-        assert_eq!(exit_code_of(&host.exec("writer", rewrite)), Some(0));
+        host.exec("writer", rewrite);
         turns += 1;
         if read_warnings().contains("will be full") {
             break;
@@ -37,17 +35,15 @@ fn full_disk_is_announced_and_an_automatic_rule_keeps_turns_going() {
 
     run_cli(&host, "retention set --keep-last 2 --auto").json();
     // More than the disk has left.
-    for turn in 0..25 {
-        let result = host.exec("writer", rewrite);
-        assert_eq!(exit_code_of(&result), Some(0), "{turn}: {result}");
+    for _ in 0..25 {
+        host.exec("writer", rewrite);
     }
     wait_until("two checkpoints are left", || {
         list_checkpoint_turns(&host, "writer").len() == 2
     });
     assert!(!read_warnings().contains("without --auto"));
     host.kill_and_restore("writer");
-    let checked = host.exec("writer", "sha1sum -c /root/sum");
-    assert_eq!(exit_code_of(&checked), Some(0), "{checked}");
+    host.exec("writer", "sha1sum -c /root/sum");
 }
 
 #[test]
@@ -113,7 +109,7 @@ fn paused_and_removed_sandboxes_expire_and_an_idle_one_stays() {
     assert_eq!(list()[0]["name"], "idle");
     host.create("removed");
     for name in ["idle", "removed"] {
-        assert_eq!(exit_code_of(&host.exec(name, "true")), Some(0));
+        host.exec(name, "true");
     }
 }
 

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use tidepool_cluster_tests::output::{exit_code_of, stdout_of};
+use tidepool_cluster_tests::output::stdout_of;
 use tidepool_cluster_tests::{SharedHost, run_command};
 
 const SOURCE: &str = include_str!("preloaded_library.c");
@@ -46,8 +46,7 @@ fn programs_of_every_kind_run_before_and_after_a_restore() {
     }
     host.create("a");
     host.cli(["cp", kinds.to_str().unwrap(), "a:/opt"]).json();
-    let prepared = host.exec("a", "cd /opt/kinds && chmod 755 * && chmod u+s set-uid");
-    assert_eq!(exit_code_of(&prepared), Some(0), "{prepared}");
+    host.exec("a", "cd /opt/kinds && chmod 755 * && chmod u+s set-uid");
     let check = || {
         let script = "for program in /opt/kinds/*; do
             $program && LD_BIND_NOW=1 $program && echo ok || echo $program; done 2>&1";

@@ -15,7 +15,6 @@ fn edit_file(host: &TestHost, sandbox: &str, block: u32) -> (u64, String) {
         sandbox,
         &format!("{write} && echo line >>/data && {DIGEST}"),
     );
-    assert_eq!(turn["status"]["code"], 0, "{turn}");
     let read = turn["turn"]["stats"]["captured_bytes"].as_u64();
     (read.expect("a number"), stdout_of(&turn))
 }

@@ -19,7 +19,7 @@ fn sandbox_of_0_4_runs_programs_without_libc_and_keeps_its_processes() {
         host.create(name);
         let target = format!("{name}:/bin/bare");
         host.cli(["cp", program.to_str().unwrap(), &target]).json();
-        assert_eq!(exit_code_of(&host.exec(name, "bare")), Some(127));
+        assert_eq!(exit_code_of(&host.try_exec(name, "bare")), Some(127));
         start_counter(&host, name);
         (name, stdout_of(&host.exec(name, "stat -c %d /")))
     });

@@ -8,8 +8,8 @@ use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{Fleet, TestHost, wait_until};
-use tidepool_proto::DomainKey;
 use tidepool_proto::sealed::SealedRecord;
+use tidepool_proto::{DomainKey, ErrorKind};
 
 use super::operator::Operator;
 use super::{LAST, THIRD, run_line, upgrade_daemon};
@@ -96,7 +96,8 @@ fn released_host_refuses_a_sandbox_with_needs_and_serves_the_others() {
     ] {
         assert_refused(old, line, "no sandbox");
     }
-    assert!(old.api().ask(calls::read_annotation("picky")).is_err());
+    let unknown = old.api().expect_failure(calls::read_annotation("picky"));
+    assert_eq!(unknown.kind(), ErrorKind::NotFound, "{unknown}");
     old.create("plain");
     assert_eq!(run_line(old, "sandbox list").as_array().unwrap().len(), 1);
 }

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use tidepool_cluster_tests::Fleet;
-use tidepool_cluster_tests::output::stdout_of;
+use tidepool_cluster_tests::output::{EXIT_CONFLICT, stdout_of};
 use tidepool_cluster_tests::release::Release;
 
 use super::{FOURTH, run_line};
@@ -17,7 +17,8 @@ fn release_0_4_collects_no_volume_and_leaves_its_writer_alone() {
     run_line(new, "sandbox create writer small --volume data:/v");
     let fill = "head -c 2M /dev/urandom > /v/file; sha256sum < /v/file";
     let sum = stdout_of(&new.exec("writer", fill));
-    assert_ne!(new.cli(["sandbox", "move", "writer", "host-0"]).code, 0);
+    let refused = new.cli(["sandbox", "move", "writer", "host-0"]);
+    refused.assert_refused(EXIT_CONFLICT, "which host host-0 lacks");
     run_line(new, "sandbox rm writer");
     for line in ["restore writer", "sandbox rm --forget writer"] {
         let refused = old.cli(line.split(' '));

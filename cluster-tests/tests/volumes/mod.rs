@@ -9,7 +9,9 @@ use std::io::Write;
 use std::process::Stdio;
 
 use serde_json::{Value, json};
-use tidepool_cluster_tests::output::{EXIT_CONFLICT, exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::output::{
+    EXIT_CONFLICT, EXIT_NOT_FOUND, assert_script_failed, exit_code_of, id_of, stdout_of,
+};
 use tidepool_cluster_tests::{CommandOutput, TestHost};
 
 /// Serves the number of its rows, and holds each kind of thing open in the volume.
@@ -45,18 +47,13 @@ fn run(host: &TestHost, line: &str) -> Value {
 
 #[track_caller]
 fn assert_refused(host: &TestHost, line: &str, code: i32, reason: &str) {
-    let output = host.cli(line.split(' '));
-    let is_refused = output.code == code && output.stderr.contains(reason);
-    assert!(is_refused, "{line}: {output:?}");
+    host.cli(line.split(' ')).assert_refused(code, reason);
 }
 
 /// Runs a script whose every command must succeed, and returns its output.
 #[track_caller]
 fn run_inside(host: &TestHost, sandbox: &str, script: &str) -> String {
-    let result = host.exec(sandbox, &format!("exec 2>&1; set -e; {script}"));
-    let output = stdout_of(&result);
-    assert_eq!(exit_code_of(&result), Some(0), "{script}: {output}");
-    output
+    stdout_of(&host.exec(sandbox, &format!("exec 2>&1; set -e; {script}")))
 }
 
 #[track_caller]
@@ -96,7 +93,9 @@ fn check_reader_keeps_its_version(host: &TestHost) {
     host.kill_and_restore("verifier");
     assert_eq!(run_inside(host, "verifier", "cat /in/note"), "one\n");
     let writes = "touch /in/new || rm /in/note || mv /in /out || chmod 0 /in || ln /in/note /note";
-    assert_eq!(exit_code_of(&host.exec("verifier", writes)), Some(1));
+    let refused = host.try_exec("verifier", writes);
+    assert_eq!(exit_code_of(&refused), Some(1));
+    assert_script_failed(&refused, "Read-only file system");
 }
 
 fn check_fork_has_a_copy(host: &TestHost) {
@@ -122,7 +121,12 @@ fn volume_follows_the_turns_of_its_writer_and_outlives_it() {
     assert_eq!(run_inside(&host, "agent", RENAME), "stays\n".repeat(3));
 
     host.touch_inside(&id, "/srv/a/data/uncommitted");
-    assert_ne!(host.cli(["volume", "ls", "data", "uncommitted"]).code, 0);
+    assert_refused(
+        &host,
+        "volume ls data uncommitted",
+        EXIT_NOT_FOUND,
+        "uncommitted",
+    );
     check_processes_survive(&host);
     check_reader_keeps_its_version(&host);
     check_fork_has_a_copy(&host);

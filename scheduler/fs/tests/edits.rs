@@ -100,6 +100,7 @@ fn edits_follow_no_link_out_of_the_directory() {
     let merge = merge_dirs(&scratch, &mut chunks);
     symlink(scratch.join("outside"), scratch.join("ours/d")).unwrap();
     let applied = apply_edits(&scratch.join("ours"), &IDS, &merge, &mut chunks);
-    assert!(applied.is_err());
+    let refused = applied.unwrap_err().to_string();
+    assert!(refused.contains("Too many levels of symbolic"), "{refused}");
     assert_eq!(fs::read_dir(scratch.join("outside")).unwrap().count(), 0);
 }

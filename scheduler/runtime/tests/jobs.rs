@@ -430,7 +430,8 @@ async fn repeated_spawn_attaches_to_the_same_job() {
         .await
         .expect("its end");
     assert_eq!(rest.stdout, b"n\n");
-    assert!(client.attach("turn-1", 5, 0).await.is_err());
+    let refused = format!("{:?}", client.attach("turn-1", 5, 0).await.err());
+    assert!(refused.contains("beyond the job"), "{refused}");
     let listed = client.list().await.expect("a list");
     let entry = listed.iter().find(|j| j.job == "turn-1").expect("listed");
     assert_eq!(entry.status, Some(ExitStatus::Code(3)));

@@ -54,6 +54,7 @@ async fn devices_of_each_release_load_and_half_of_them_does_not() {
         let devices = host.dir.path().join("devices");
         let state = fs::read(&devices).unwrap();
         fs::write(devices, &state[..state.len() / 2]).unwrap();
-        assert!(vms.start_vm(&name, &spec, order).await.is_err());
+        let refused = format!("{:?}", vms.start_vm(&name, &spec, order).await.err());
+        assert!(refused.contains("load of migration failed"), "{refused}");
     }
 }

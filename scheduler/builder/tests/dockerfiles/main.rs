@@ -21,7 +21,8 @@ fn plan_has_only_the_stages_and_images_that_the_target_reads() {
          COPY --from=example.test/lib /a /b
          FROM unused",
     );
-    assert!(Plan::new(&request).is_err());
+    let refused = format!("{:?}", Plan::new(&request).err());
+    assert!(refused.contains("for linux/s390x"), "{refused}");
     request.target = Some("WANTED".into());
     request.args = [("TAG".into(), "2".into()), ("TYPO".into(), String::new())].into();
     let plan = Plan::new(&request).unwrap();

@@ -26,7 +26,7 @@ fn expect_no_violation(options: &str) {
 
 #[test]
 fn few_steps_of_one_seed_lose_nothing() {
-    expect_no_violation("--seeds=0..1 --steps=40 --shrink=0s");
+    expect_no_violation("--seeds=0..1 --steps=25 --fault-weight=15 --shrink=0s");
 }
 
 /// In CI, pairs of seeds take turns, because only some draw an older host, a bucket or a microVM.

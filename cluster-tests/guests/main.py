@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 from machine import Machine, Report, boot
-from plan import DEFAULT_STEPS, KVM_STEPS, KVM_SUITE, OLDEST, PROBE_SETS, STEPS
+from plan import DEFAULT_STEPS, KVM_STEPS, KVM_SUITE, OLDEST, PROBE_SETS, STEPS, plan_boots
 from suite import Suite, copy_disk
 
 HERE = Path(__file__).resolve().parent
@@ -58,7 +58,8 @@ def make(script: str, *arguments: str) -> Path:
 
 
 def run_guests(arguments: argparse.Namespace, disks: Path, logs: Path) -> dict[str, object]:
-    input_disk = make("input", str(disks), *arguments.steps)
+    boots = [steps for name in arguments.kernels for steps in plan_boots(name, arguments.steps)]
+    input_disk = make("input", str(disks), *{step for steps in boots for step in steps})
     qemu = make("qemu")
     machines = {
         suite: Machine(qemu, make("kernel", suite), disks / suite, input_disk)

@@ -6,7 +6,7 @@ from __future__ import annotations
 PROBE_SETS = {"bookworm": "trampoline", "trixie": "ext4", "forky": "ctime"}
 OLDEST = next(iter(PROBE_SETS))
 DEFAULT_STEPS = ["check", "session", "restart", "reboot", "upgrade", "calls", "disks", "fuzz"]
-STEPS = [*DEFAULT_STEPS, "apparmor", "effects", "firewalls", "pod", "shell"]
+STEPS = [*DEFAULT_STEPS, "apparmor", "effects", "probes", "shortcuts", "firewalls", "pod", "shell"]
 # The guest with KVM boots once. Write tracking needs Linux 6.7.
 KVM_SUITE = "trixie"
 KVM_STEPS = [
@@ -31,7 +31,7 @@ def plan_boots(suite: str, chosen: list[str]) -> list[list[str]]:
     if continues_oldest(suite, chosen):
         first = ["upgrade", *(["uninstall", *first] if first else [])]
     # The newer kernels wait for the first boot of the oldest, so the long steps come last.
-    late = ("fuzz", "effects", "firewalls", "pod", "shell")
+    late = ("fuzz", "effects", "probes", "shortcuts", "firewalls", "pod", "shell")
     last: list[str] = [step for step in late if step in chosen]
     second = ["without_apparmor"] * ("apparmor" in chosen) + ["reboot"] * ("reboot" in chosen)
     return [first, second + last] if second else [first + last]

@@ -12,6 +12,7 @@
 //! - [`registry`], [`s3`]: an image registry and a bucket, both with faults
 //! - [`cloud`]: the metadata service that gives a spot host its notice
 //! - [`counter`]: a server whose memory tests follow
+//! - [`kernel`]: the probe sets and shortcuts that the running kernel allows
 //! - [`plain_runc`]: a container without Tidepool, as the reference of comparisons
 //! - [`output`], [`random`]: results of commands, and random choices from a printed seed
 //! - [`figures`]: quantiles and reports of the benches
@@ -31,6 +32,7 @@ pub mod counter;
 pub mod figures;
 pub mod fleet;
 pub mod host;
+pub mod kernel;
 pub mod load;
 pub mod network;
 pub mod output;

@@ -8,7 +8,10 @@ use std::ffi::OsString;
 use std::process::Command;
 
 use serde_json::Value;
-use tidepool_cluster_tests::output::{EXIT_INVALID, id_of, stdout_of, verdict_of};
+use tidepool_cluster_tests::kernel::{best_probe_set, limit_probe_set};
+use tidepool_cluster_tests::output::{
+    EXIT_INVALID, assert_script_failed, id_of, stdout_of, verdict_of,
+};
 use tidepool_cluster_tests::{SharedHost, TestHost, program};
 
 fn start_host_with_probes(set: &str) -> TestHost {
@@ -18,7 +21,6 @@ fn start_host_with_probes(set: &str) -> TestHost {
 /// Runs a script that must succeed, in a turn that must get one of the `expected` verdicts.
 fn run_turn(host: &TestHost, script: &str, expected: &[&str]) -> Value {
     let done = host.exec("a", script);
-    assert_eq!(done["status"]["code"], 0, "{script}: {done}");
     assert!(
         expected.contains(&verdict_of(&done)),
         "{script}: not {expected:?}: {done}\n{}",
@@ -61,7 +63,9 @@ fn start_sleeper(host: &TestHost) {
     run_turn(host, &start, &["full"]);
 }
 
-fn check_restored_effects(set: &str) {
+/// On a kernel that is too old for `wanted`, it tests the set that a host would choose.
+fn check_restored_effects(wanted: &str) {
+    let set = limit_probe_set(wanted);
     let mut host = start_host_with_probes(set);
     let shown = host.cli(["host", "show"]).json();
     assert_eq!(shown["probe_set"], set, "{shown}");
@@ -134,7 +138,7 @@ fn effects_are_restored_with_a_walk() {
 fn probe_set_is_chosen_automatically_or_by_name() {
     let host = start_host_with_probes("auto");
     let shown = host.cli(["host", "show"]).json();
-    assert_eq!(shown["probe_set"], "ctime", "{shown}");
+    assert_eq!(shown["probe_set"], best_probe_set(), "{shown}");
     let checked = Command::new(program("tidepool-host"))
         .args(["--check", "--probes", "walk"])
         .output()
@@ -195,8 +199,7 @@ fn change_to_a_sleeping_process_by_another_one_is_captured() {
     assert_eq!(restored["processes_restored"], 1, "{restored}");
     host.exec("a", &state("T"));
     let peek = "python3 -c 'import os; at = int(open(\"/root/at\").read()); print(os.pread(os.open(\"/proc/%s/mem\" % open(\"/root/ready\").read(), os.O_RDONLY), 5, at) == b\"poked\")' | grep True";
-    let peeked = host.exec("a", peek);
-    assert_eq!(peeked["status"]["code"], 0, "{peeked}");
+    host.exec("a", peek);
     run_turn(&host, &state("T"), &["clean", "processes"]);
     run_turn(
         &host,
@@ -232,24 +235,45 @@ fn change_of_memory_files_and_ipc_objects_is_captured() {
     run_turn(&host, "true", &["clean"]);
 }
 
+/// Asks the kernel for a pair of links, as `ip link add type veth` would. The root has no `ip`.
+const ADD_LINK: &str = r#"python3 -c '
+import os, socket, struct, sys
+NEW_LINK, REQUEST_ACK_CREATE, LINK_INFO, KIND = 16, 0x405, 18, 1
+body = bytes(16) + struct.pack("4H4s", 12, LINK_INFO, 8, KIND, b"veth")
+link = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
+link.send(struct.pack("IHH8x", 16 + len(body), NEW_LINK, REQUEST_ACK_CREATE) + body)
+[error] = struct.unpack_from("i", link.recv(4096), 16)
+sys.exit(error and os.strerror(-error))'"#;
+/// Without the filter of system calls, this empty write would succeed.
+const WRITE_MEMORY: &str = r#"python3 -c '
+import ctypes, os, sys
+failed = ctypes.CDLL(None, use_errno=True).process_vm_writev(os.getpid(), 0, 0, 0, 0, 0)
+sys.exit(failed and os.strerror(ctypes.get_errno()))'"#;
+/// Opens the limit of memory for writing, with either version of cgroups.
+const OPEN_LIMIT: &str = "cd /sys/fs/cgroup
+    for limit in memory.max memory/memory.limit_in_bytes; do
+        if [ -e $limit ]; then : >>$limit; fi
+    done";
+
 #[test]
 fn change_of_mounts_namespaces_or_kernel_settings_is_refused() {
+    const NOT_PERMITTED: &str = "Operation not permitted";
+    const DENIED: &str = "Permission denied";
     let host = TestHost::new();
     host.create("a");
-    for refused in [
-        "mount -t tmpfs none /mnt",
-        "unshare -m true",
-        "unshare -r true",
-        "ip link add x type dummy",
-        "hostname other",
-        "python3 -c 'import os; os.open(\"/proc/sys/kernel/hostname\", os.O_WRONLY)'",
-        "test -w /sys/fs/cgroup/memory.max || test -w /sys/fs/cgroup/memory/memory.limit_in_bytes",
-        "mkdir /sys/fs/cgroup/x",
-        // This script fails only if the call gives `EPERM` (1).
-        "python3 -c 'import ctypes, os, sys; c = ctypes.CDLL(None, use_errno=True); c.process_vm_writev(os.getpid(), 0, 0, 0, 0, 0); sys.exit(ctypes.get_errno() == 1)'",
+    for (refused, reason) in [
+        ("mount -t tmpfs none /mnt", "permission denied"),
+        ("unshare -m true", NOT_PERMITTED),
+        ("unshare -r true", NOT_PERMITTED),
+        (ADD_LINK, NOT_PERMITTED),
+        ("hostname other", "you must be root"),
+        (": >>/proc/sys/kernel/hostname", DENIED),
+        (OPEN_LIMIT, DENIED),
+        ("mkdir /sys/fs/cgroup/x", "Read-only file system"),
+        (WRITE_MEMORY, NOT_PERMITTED),
     ] {
-        let done = host.exec("a", refused);
-        assert_ne!(done["status"]["code"], 0, "{refused}: {done}");
+        let done = host.try_exec("a", refused);
+        assert_script_failed(&done, reason);
         // The command may create a lock file.
         assert!(
             matches!(verdict_of(&done), "clean" | "files"),
@@ -351,11 +375,10 @@ fn change_of_ignored_paths_alone_creates_no_checkpoint() {
     // The next checkpoint includes the ignored changes.
     run_turn(&host, "echo two > /root/f", &["files"]);
     host.kill_and_restore("a");
-    let there = host.exec(
+    host.exec(
         "a",
         "cat /root/.cache/y /root/f /root/.claude/projects/p/1.jsonl",
     );
-    assert_eq!(there["status"]["code"], 0, "{there}");
 
     for (option, value, why) in [
         ("--ignore", "[z-a]", "cannot be understood"),

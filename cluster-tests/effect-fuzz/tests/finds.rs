@@ -2,6 +2,7 @@
 //! one. Needs root and eBPF.
 
 use anyhow::{Result, ensure};
+use tidepool_cluster_tests::kernel::limit_probe_set;
 
 use crate::common::run_fuzzer;
 
@@ -17,7 +18,9 @@ fn expect_caught(broken: &str) -> Result<()> {
     Ok(())
 }
 
-fn expect_no_miss(probe_set: &str) -> Result<()> {
+/// On a kernel that is too old for `wanted`, it tests the set that a host would choose.
+fn expect_no_miss(wanted: &str) -> Result<()> {
+    let probe_set = limit_probe_set(wanted);
     let arguments = [
         "--json",
         "--seeds",

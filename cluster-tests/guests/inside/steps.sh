@@ -11,6 +11,8 @@
 . /input/inside/pod.sh
 # shellcheck source=cluster-tests/guests/inside/kvm.sh
 . /input/inside/kvm.sh
+# shellcheck source=cluster-tests/guests/inside/tests.sh
+. /input/inside/tests.sh
 
 # Far longer than any wait for an event. Ends a hang.
 HANG_SECONDS=600
@@ -150,11 +152,6 @@ step_fuzz() {
     echo "$result"
     expect_equal "the missed ranges" 0 "$(read_field missed <<<"$result")"
     [ "$(read_field partial_reads <<<"$result")" -gt 10 ]
-}
-
-# The inspector's own tests of changed files. Many build machines cannot run them with trampolines.
-step_effects() {
-    /input/effects every_operation reading_dirties _rearm overflow_ host_write file_moved
 }
 
 # For debugging: a root shell on the third serial port, until it exits.

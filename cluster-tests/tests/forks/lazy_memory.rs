@@ -1,4 +1,4 @@
-//! Restored processes that get their memory when they touch it. They need Linux 6.7.
+//! Restored processes that get their memory when they touch it. That needs Linux 6.7.
 
 use std::fs;
 use std::io::Write;
@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use serde_json::Value;
+use tidepool_cluster_tests::kernel::check_shortcut;
 use tidepool_cluster_tests::output::{CommandOutput, id_of, stdout_of};
 use tidepool_cluster_tests::{TestHost, run_command, wait_until};
 
@@ -268,7 +269,11 @@ fn forks_share_one_staging_and_need_no_shortcut() {
 
     host.stop();
     host.start();
-    Fork::make(&host, "lazy");
+    let is_lazy = check_shortcut(&host, "lazy-memory", (6, 7));
+    let id = id_of(&fork(&host, "lazy")["sandbox"]);
+    for server in ["tidepool-pages", "tidepool-pguard"] {
+        assert_eq!(host.find_page_server(&id, server).is_some(), is_lazy);
+    }
     run_checks(&host, "lazy", "waiting_thread rest");
     run_checks(&host, "first", "rest");
 

@@ -92,7 +92,8 @@ fn pulled_layers_are_fetched_once_and_sandboxes_outlive_their_tag() {
         run(&host, &format!("sandbox rm {sandbox}")).json();
     }
     host.stop();
-    run_script(&host.state(), "rm -r fs/images/* fs/contents/*");
+    // A host without the shortcut `shared-contents` has no contents.
+    run_script(&host.state(), "rm -r fs/images/* && rm -rf fs/contents/*");
     host.start();
     run(&host, "restore a").json();
     assert_eq!(stdout_of(&host.exec("a", PRINT_VERSION)), "1\n");

@@ -5,7 +5,7 @@ use tidepool_inspector::{
     Inspector, InspectorError, InspectorOptions, Target, TaskTable, pid_ns_inode,
 };
 
-use crate::sandbox::{Watched, start_sandbox};
+use crate::sandbox::{Watched, best_probe_set, start_sandbox};
 
 pub(crate) fn births_execs_and_exits_are_reported() -> Result<()> {
     let mut watched = Watched::start(&InspectorOptions::default())?;
@@ -216,7 +216,7 @@ pub(crate) fn invalid_registration_is_refused() -> Result<()> {
         ..InspectorOptions::default()
     };
     let inspector = Inspector::load(&options)?;
-    ensure!(inspector.probe_set() == "ctime");
+    ensure!(inspector.probes() == best_probe_set());
 
     let own = Target {
         pid_ns_inode: pid_ns_inode(std::process::id())?,

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use tidepool_inspector::rearm::{self, Moment};
 use tidepool_inspector::{
-    Effects, FileEffects, Inspector, InspectorOptions, SandboxSlot, TaskTable,
+    Effects, FileEffects, Inspector, InspectorOptions, ProbeSet, SandboxSlot, TaskTable,
 };
 use tidepool_inspector_testing::{HANG_TIMEOUT, TestSandbox, create_scratch_dir};
 
@@ -155,6 +155,19 @@ pub(crate) fn list_possible_cases() -> impl Iterator<Item = &'static Case> {
     let has_tmpfile = is_linux_at_least(6, 10);
     let is_possible = move |case: &&Case| has_tmpfile || !case.name.starts_with("tmpfile");
     CASES.iter().filter(is_possible)
+}
+
+/// Returns the probe set that an inspector must choose by itself. `docs/kernels.md` has the rules.
+pub(crate) fn best_probe_set() -> ProbeSet {
+    // The directory is missing while ext4 is a module that is not loaded.
+    let has_ext4 = Path::new("/sys/fs/ext4").exists();
+    if is_linux_at_least(6, 13) {
+        ProbeSet::Ctime
+    } else if is_linux_at_least(6, 2) && has_ext4 {
+        ProbeSet::Ext4
+    } else {
+        ProbeSet::Trampoline
+    }
 }
 
 pub(crate) fn is_linux_at_least(major: u32, minor: u32) -> bool {

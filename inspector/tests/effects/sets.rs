@@ -6,7 +6,9 @@ use anyhow::{Context, Result, bail, ensure};
 use tidepool_inspector::{FileEffects, Inspector, InspectorError, InspectorOptions, ProbeSet};
 
 use crate::files::{check_every_operation, inodes_of};
-use crate::sandbox::{Watched, inode, is_linux_at_least, list_possible_cases, start_sandbox};
+use crate::sandbox::{
+    Watched, best_probe_set, inode, is_linux_at_least, list_possible_cases, start_sandbox,
+};
 
 fn only(set: ProbeSet) -> InspectorOptions {
     InspectorOptions {
@@ -147,22 +149,20 @@ pub(crate) fn walk_set_reports_all_files_and_exact_tasks() -> Result<()> {
         Err(InspectorError::NotInSet { .. })
     ));
     watched.inspector.unregister(slot);
-    ensure!(watched.take().is_err());
+    ensure!(matches!(
+        watched.inspector.take(slot),
+        Err(InspectorError::UnknownSlot(_))
+    ));
     Ok(())
 }
 
 pub(crate) fn best_probe_set_is_chosen() -> Result<()> {
     let inspector = Inspector::load(&InspectorOptions::default())?;
-    ensure!(
-        inspector.probe_set() == "ctime",
-        "{}",
-        inspector.probe_set()
-    );
-    ensure!(
-        inspector.fallbacks().is_empty(),
-        "{:?}",
-        inspector.fallbacks()
-    );
+    let best = best_probe_set();
+    let fallbacks = inspector.fallbacks();
+    ensure!(inspector.probes() == best, "not {best}: {fallbacks:?}");
+    let better_sets = ProbeSet::ALL.into_iter().take_while(|set| *set != best);
+    ensure!(fallbacks.len() == better_sets.count(), "{fallbacks:?}");
     Ok(())
 }
 

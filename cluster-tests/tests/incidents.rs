@@ -17,7 +17,7 @@ use crate::failover::send_signal;
 use crate::groups::{create_group, run_in};
 
 /// Leaves a debugger attached, so that no checkpoint can hold the processes.
-const TRACE: &str = r#"python3 -c 'import ctypes, os, time
+pub(crate) const TRACE: &str = r#"python3 -c 'import ctypes, os, time
 child = os.fork()
 if child: ctypes.CDLL(None).ptrace(16, child, 0, 0); open("/attached", "w").close()
 time.sleep(999)' >/dev/null 2>&1 & until [ -e /attached ]; do sleep .05; done"#;
@@ -43,7 +43,7 @@ pub(crate) fn list_incidents(result: &Value) -> Vec<String> {
 }
 
 /// Leaves out freezes, which a busy machine causes by itself.
-fn list_told(host: &TestHost, sandbox: &str) -> Vec<String> {
+pub(crate) fn list_told(host: &TestHost, sandbox: &str) -> Vec<String> {
     let mut told = list_incidents(&host.exec(sandbox, "true")["turn"]);
     told.retain(|kind| kind != "host_freeze");
     told

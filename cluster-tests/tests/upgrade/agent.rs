@@ -1,5 +1,6 @@
 //! An agent whose model's responses were journaled by a release.
 
+use std::process::Child;
 use std::time::Duration;
 
 use tidepool_cluster_tests::agents::{ScriptedModel, Task, TestAgent};
@@ -7,7 +8,7 @@ use tidepool_cluster_tests::output::id_of;
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{CommandOutput, TestHost, wait_until};
 
-use super::{LAST, upgrade_daemon};
+use super::{FIFTH, LAST, upgrade_daemon};
 
 const LATENCY: Duration = Duration::from_millis(100);
 /// The step in which the sandbox dies.
@@ -15,21 +16,44 @@ const STEP: usize = 5;
 
 #[test]
 fn agent_of_the_last_release_goes_on_with_its_journal() {
-    let mut host = TestHost::of_release(&Release::find(LAST));
-    let model = ScriptedModel::start(Task::Server.to_behavior(LATENCY..=LATENCY));
+    check_agent(LAST);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn agent_of_the_fifth_release_goes_on_with_its_journal() {
+    check_agent(FIFTH);
+}
+
+fn check_agent(commit: &str) {
+    let mut host = TestHost::of_release(&Release::find(commit));
+    let model = start_model();
     let agent = TestAgent::install("other");
-    let client = agent.start(&host, "a", &model);
+    check_journal_over_upgrade(&mut host, &model, |host| agent.start(host, "a", &model));
+}
+
+pub(super) fn start_model() -> ScriptedModel {
+    ScriptedModel::start(Task::Server.to_behavior(LATENCY..=LATENCY))
+}
+
+/// Kills the sandbox `a` during its agent's task, upgrades the host, and lets the agent finish.
+pub(super) fn check_journal_over_upgrade(
+    host: &mut TestHost,
+    model: &ScriptedModel,
+    start_agent: impl Fn(&TestHost) -> Child,
+) {
+    let client = start_agent(host);
     wait_until("it asks", || model.count_requests(0) > 0);
     let id = id_of(&host.cli(["sandbox", "show", "a"]).json());
     // The agent acts on a response only once that is journaled.
-    wait_until("it acts", || Task::has_begun(&host, &id, STEP));
+    wait_until("it acts", || Task::has_begun(host, &id, STEP));
     host.kill_sandbox(&id);
     drop(CommandOutput::wait_for(client));
 
-    upgrade_daemon(&mut host);
+    upgrade_daemon(host);
     host.cli(["restore", "a"]).json();
-    CommandOutput::wait_for(agent.start(&host, "a", &model)).json();
-    assert_eq!(Task::read_log(&host, "a"), Task::Server.expected_log());
+    CommandOutput::wait_for(start_agent(host)).json();
+    assert_eq!(Task::read_log(host, "a"), Task::Server.expected_log());
     let asked: Vec<usize> = (0..=STEP).map(|step| model.count_requests(step)).collect();
     assert_eq!(asked, [1; STEP + 1], "a journaled response was asked again");
 }

@@ -3,10 +3,10 @@
 use serde_json::json;
 use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::api::calls;
-use tidepool_cluster_tests::output::stdout_of;
+use tidepool_cluster_tests::output::{EXIT_INVALID, stdout_of};
 use tidepool_cluster_tests::release::Release;
 
-use super::{LAST, run_line, upgrade_daemon};
+use super::{FIFTH, LAST, run_line, upgrade_daemon};
 use crate::groups::{ASK, create_group, describe_pair, run_in};
 
 /// The upgrade must not change the results of these.
@@ -70,7 +70,17 @@ fn check_volumes(host: &TestHost) {
 
 #[test]
 fn groups_and_volumes_of_the_last_release_open_whole() {
-    let mut host = TestHost::of_release(&Release::find(LAST));
+    check_groups_and_volumes(LAST);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn groups_and_volumes_of_the_fifth_release_open_whole() {
+    check_groups_and_volumes(FIFTH);
+}
+
+fn check_groups_and_volumes(commit: &str) {
+    let mut host = TestHost::of_release(&Release::find(commit));
     write_groups(&host);
     write_volumes(&host);
     let listed = LISTINGS.map(|line| run_line(&host, line));
@@ -81,20 +91,69 @@ fn groups_and_volumes_of_the_last_release_open_whole() {
 }
 
 #[test]
-fn last_release_refuses_a_resized_group_and_a_group_with_a_named_volume() {
-    let mut host = TestHost::new();
+fn file_without_a_name_in_a_group_of_the_last_release_is_restored() {
+    let mut host = TestHost::of_release(&Release::find(LAST));
+    create_group(&host, "g", describe_pair());
+    let hold = "echo kept >/data/gone; exec 3</data/gone; rm /data/gone; sleep 1000 >&- 2>&- &";
+    run_in(&host, "g/db", hold);
+    run_line(&host, "sandbox rm g");
+    upgrade_daemon(&mut host);
+    run_line(&host, "restore g");
+    let read = "test ! -e /data/gone && cat /proc/$(pgrep -x sleep)/fd/3";
+    assert_eq!(run_in(&host, "g/db", read), "kept");
+}
+
+/// Leaves the stopped groups `resized` and `writer`, which need features of 0.6 beside `needs`.
+fn write_groups_with_needs(host: &TestHost, needs: &[&str]) {
+    run_line(host, "volume create out");
     let group = json!({"services": [{"name": "app", "image": "small"}]});
-    create_group(&host, "resized", group.clone());
-    run_line(&host, "sandbox resize resized --cpus 1");
-    run_line(&host, "volume create out");
-    let volumes = json!([{"name": "out", "path": "/out"}]);
-    let request = json!({"name": "writer", "image": "", "group": group, "volumes": volumes});
-    let create = calls::create_sandbox(&serde_json::from_value(request).unwrap());
-    host.api().ask(create).unwrap();
-    run_line(&host, "sandbox rm resized writer");
+    let out = json!([{"name": "out", "path": "/out"}]);
+    for (name, volumes) in [("resized", json!([])), ("writer", out)] {
+        let request =
+            json!({"name": name, "image": "", "group": group, "volumes": volumes, "needs": needs});
+        let create = calls::create_sandbox(&serde_json::from_value(request).unwrap());
+        host.api().ask(create).unwrap();
+    }
+    run_line(host, "sandbox resize resized --cpus 1");
+    run_line(host, "sandbox rm resized writer");
+}
+
+fn downgrade(host: &mut TestHost, commit: &str) {
     host.stop();
-    host.use_release(Some(&Release::find(LAST)));
+    host.clear_options();
+    host.use_release(Some(&Release::find(commit)));
     host.start();
+}
+
+/// The release has the features of both groups, so it refuses them only for an operator's feature.
+#[test]
+fn last_release_refuses_a_resized_group_and_a_group_with_a_named_volume() {
+    let mut host = TestHost::with_options(["--feature=datasets".into()]);
+    write_groups_with_needs(&host, &["datasets"]);
+    downgrade(&mut host, LAST);
+    for name in ["resized", "writer"] {
+        let refused = host.cli(["restore", name]);
+        refused.assert_refused(EXIT_INVALID, "needs the feature datasets");
+    }
+    host.stop();
+    host.add_option("--feature", "datasets");
+    host.start();
+    let resized = run_line(&host, "restore resized");
+    assert_eq!(resized["sandbox"]["limits"]["cpu_millis"], 1000);
+    run_line(&host, "restore writer");
+    host.exec("writer", "echo later >/out/note");
+    assert_eq!(
+        host.cli(["volume", "read", "out", "note"]).stdout,
+        "later\n"
+    );
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn fifth_release_refuses_a_resized_group_and_a_group_with_a_named_volume() {
+    let mut host = TestHost::new();
+    write_groups_with_needs(&host, &[]);
+    downgrade(&mut host, FIFTH);
     for (name, need) in [("resized", "group-resize"), ("writer", "group-volumes")] {
         let refused = host.cli(["restore", name]);
         assert!(

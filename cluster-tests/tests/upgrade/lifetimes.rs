@@ -5,12 +5,22 @@ use tidepool_cluster_tests::output::EXIT_NOT_FOUND;
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{TestHost, wait_until};
 
-use super::{LAST, run_line, upgrade_daemon};
+use super::{FIFTH, LAST, run_line, upgrade_daemon};
 use crate::logs::{SERVER, read_log, serve};
 
 #[test]
 fn lifetimes_labels_limits_and_logs_of_the_last_release_open_whole() {
-    let mut host = TestHost::of_release(&Release::find(LAST));
+    check_lifetimes_and_logs(LAST);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn lifetimes_labels_limits_and_logs_of_the_fifth_release_open_whole() {
+    check_lifetimes_and_logs(FIFTH);
+}
+
+fn check_lifetimes_and_logs(commit: &str) {
+    let mut host = TestHost::of_release(&Release::find(commit));
     let options = "--ttl 2h --on-expiry remove --label job=7 --memory 32M";
     run_line(&host, &format!("sandbox create a small {options}"));
     run_line(&host, "sandbox resize a --memory 64M");

@@ -6,14 +6,17 @@
 mod agent;
 mod groups;
 mod healing;
+mod incidents;
 mod library;
 mod lifetimes;
 mod microvm;
+mod model_servers;
 mod needs;
 mod old_init;
 mod operator;
 mod rolling;
 mod rows;
+mod spot;
 mod state;
 mod volumes;
 
@@ -34,8 +37,10 @@ const SECOND: &str = "b337477";
 const THIRD: &str = "38169c27";
 /// The release without groups, volumes, logs and lifetimes.
 const FOURTH: &str = "48473922";
+/// The release without incidents, model servers and spot hosts.
+const FIFTH: &str = "38eb4a7d";
 /// The newest release. Only the long run builds the others.
-pub(crate) const LAST: &str = "38eb4a7d";
+pub(crate) const LAST: &str = "e81ee169";
 
 fn upgrade_daemon(host: &mut TestHost) {
     host.stop();
@@ -54,6 +59,19 @@ fn run_present<const N: usize>(host: &mut TestHost, args: [&str; N]) -> (Value, 
     let output = host.cli(args);
     host.client_release = release;
     (output.json(), output.stderr)
+}
+
+/// Returns the turn of a replayed result as it was recorded. From 0.6 on, a command line also shows
+/// the incident of the replay itself.
+fn read_recorded_turn(replayed: &Value) -> Value {
+    let mut turn = replayed["turn"].clone();
+    if let Some(Value::Array(mut incidents)) = turn.as_object_mut().unwrap().remove("incidents") {
+        incidents.retain(|incident| incident["kind"] != "replay");
+        if !incidents.is_empty() {
+            turn["incidents"] = incidents.into();
+        }
+    }
+    turn
 }
 
 /// Deletes the init programs of other versions, which a new host would not have.
@@ -101,6 +119,12 @@ fn state_of_the_last_release_opens_whole_and_its_clients_work() {
 
 #[test]
 #[ignore = "builds another release: ops/test --long"]
+fn state_of_the_fifth_release_opens_whole_and_its_clients_work() {
+    check_state_and_clients(FIFTH, 0);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
 fn state_of_the_fourth_release_opens_whole_and_its_clients_work() {
     check_state_and_clients(FOURTH, 0);
 }
@@ -143,6 +167,12 @@ fn git_loses_the_setting_of_a_release_and_keeps_that_of_a_user() {
 
 #[test]
 #[ignore = "builds another release: ops/test --long"]
+fn guard_of_the_fifth_release_is_replaced() {
+    crate::failover::leases::check_replacements_of_the_guard(FIFTH);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
 fn guard_of_the_third_release_is_replaced() {
     crate::failover::leases::check_replacements_of_the_guard(THIRD);
 }
@@ -150,6 +180,16 @@ fn guard_of_the_third_release_is_replaced() {
 /// During a rolling upgrade, a sandbox can fail over to a host that still waits for its turn.
 #[test]
 fn host_of_the_last_release_restores_a_new_checkpoint_in_its_own_cgroup() {
+    check_restore_of_a_new_checkpoint(LAST);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn host_of_the_fifth_release_restores_a_new_checkpoint_in_its_own_cgroup() {
+    check_restore_of_a_new_checkpoint(FIFTH);
+}
+
+fn check_restore_of_a_new_checkpoint(commit: &str) {
     let dir = tempfile::tempdir_in("/var/tmp").unwrap();
     let (data, identity) = (dir.path().join("data"), dir.path().join("identity"));
     let store = StoreProcess::start(&data, "127.0.0.1:0");
@@ -163,7 +203,7 @@ fn host_of_the_last_release_restores_a_new_checkpoint_in_its_own_cgroup() {
     let mut new = TestHost::with_options(options.map(Into::into));
     let mut old = new.start_second();
     old.stop();
-    old.daemon_release = Some(Release::find(LAST));
+    old.daemon_release = Some(Release::find(commit));
     old.start();
     let id = id_of(&old.create("a"));
     start_counter(&old, "a");

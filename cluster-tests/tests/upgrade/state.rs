@@ -10,6 +10,7 @@ use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{CommandOutput, TestHost, run_command};
 
 use super::operator::Operator;
+use super::read_recorded_turn;
 
 const MAKE_FILES: &str = "cd /root; mkdir -p d/e; seq 100000 > d/large; ln d/large hard; \
     ln -s d link; chown 7:8 d/e; chmod 2750 d/e; truncate -s 1G sparse; rm /etc/issue";
@@ -105,7 +106,7 @@ impl WrittenState {
         host.cli(["restore", "files"]).json();
         let again = run_keyed(host);
         assert_eq!(again["replayed"], true, "{again}");
-        assert_eq!(again["turn"], self.keyed["turn"]);
+        assert_eq!(read_recorded_turn(&again), self.keyed["turn"]);
         assert_eq!(stdout_of(&again), stdout_of(&self.keyed));
         assert_eq!(stdout_of(&host.exec("files", LIST_FILES)), self.files);
         host.cli(["fork", "files", "early", "--checkpoint=@2"])

@@ -186,7 +186,7 @@ const RECOVERIES: &[Operation] = &[
 /// Draws later additions apart, so that a seed keeps the steps that found the faults of a release.
 pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: Version) -> Script {
     let mut script = draw_basic_script(seed, length, fault_weight);
-    script.setup.is_mixed = version >= Version::V0_5 && script.setup.hosts > 1 && seed % 4 == 2;
+    script.setup.is_mixed = version >= Version::V0_6 && script.setup.hosts > 1 && seed % 4 == 2;
     if version >= Version::V0_4 {
         add_options_of_0_4(&mut script.setup, seed);
         add_steps_of_0_4(&mut script.steps, seed);
@@ -208,17 +208,17 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
         add_groups(&mut script.setup, seed, version);
         add_untouched_servers(&mut script.setup, seed);
     }
-    if script.setup.is_wholly_of_0_6(version) && script.setup.hosts > 1 {
+    if version >= Version::V0_6 && script.setup.hosts > 1 {
         add_reclaims(&mut script.steps, seed);
     }
-    if script.setup.is_wholly_of_0_6(version) && seed % 5 < 3 {
+    if version >= Version::V0_6 && seed % 5 < 3 {
         add_model_servers(&mut script, seed);
     }
-    if script.setup.is_wholly_of_0_6(version) {
+    if version >= Version::V0_6 {
         add_habits_of_docker(&mut script, seed);
     }
     let setup = &mut script.setup;
-    if setup.is_wholly_of_0_6(version) && setup.store_nodes == 0 && seed % 3 == 1 {
+    if version >= Version::V0_6 && setup.store_nodes == 0 && seed % 3 == 1 {
         setup.host_options.push("--replace-node-after=2s".into());
     }
     script
@@ -265,7 +265,7 @@ fn add_untouched_servers(setup: &mut Setup, seed: u64) {
 }
 
 fn add_groups(setup: &mut Setup, seed: u64, version: Version) {
-    let are_able = setup.is_wholly_of_0_6(version);
+    let are_able = version >= Version::V0_6;
     let random = &mut Random::new(seed.rotate_left(24) ^ 92);
     for options in &mut setup.sandbox_options {
         let has = |option: &str| options.iter().any(|own| own == option);

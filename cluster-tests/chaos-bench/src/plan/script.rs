@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) const SANDBOXES: usize = 3;
 
 /// The commit of the older hosts in a mixed cluster.
-pub(crate) const MIXED_RELEASE: &str = "38eb4a7d";
+pub(crate) const MIXED_RELEASE: &str = "e81ee169";
 /// The option with which three guests overfill a host.
 pub(crate) const SMALL_MEMORY: &str = "--total-memory=160MiB";
 /// The option with which each new sandbox of a place keeps its files in a volume of its own.
@@ -38,14 +38,6 @@ pub(crate) enum Version {
     V0_4,
     V0_5,
     V0_6,
-}
-
-impl Setup {
-    /// Returns whether all hosts are of release 0.6 or later. Older hosts tell no incidents, and
-    /// can neither merge nor resize a group, nor give it a named volume.
-    pub(crate) fn is_wholly_of_0_6(&self, version: Version) -> bool {
-        version >= Version::V0_6 && !self.is_mixed
-    }
 }
 
 impl Version {

@@ -10,9 +10,9 @@ use crate::plan::script::Version;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
 
-/// A host of an older release tells no incidents, and drops those of other hosts.
+/// Releases before 0.6 tell no incidents.
 fn are_told(world: &World) -> bool {
-    world.version >= Version::V0_6 && !world.setup.is_mixed
+    world.version >= Version::V0_6
 }
 
 /// Checks the result of a command that has found the state `found`.

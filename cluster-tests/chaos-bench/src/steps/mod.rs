@@ -27,7 +27,7 @@ use tidepool_proto::api::SandboxState::{Dead, Paused, Running};
 
 use crate::plan::model::Sandbox;
 use crate::plan::script::{
-    Action, Fault, GROUP, NO_MOUNT, Operation, SANDBOXES, SMALL_MEMORY, Step,
+    Action, Fault, GROUP, NO_MOUNT, Operation, SANDBOXES, SMALL_MEMORY, Step, Version,
 };
 use crate::rig::faults;
 use crate::violation::{Checked, Kind};
@@ -96,7 +96,7 @@ fn applies(world: &World, step: Step) -> bool {
     let (runs, is_cluster) = (sandbox.phase == Running, world.setup.hosts > 1);
     match step.operation {
         Operation::Merge | Operation::Resize
-            if sandbox.has_option(GROUP) && !world.setup.is_wholly_of_0_6(world.version) =>
+            if sandbox.has_option(GROUP) && world.version < Version::V0_6 =>
         {
             false
         }

@@ -23,7 +23,7 @@ from faults import list_faults
 from rewards import SOLUTION, STEPS
 
 HERE = Path(__file__).resolve().parent
-OPS = HERE.parents[1] / "ops"
+OPS = HERE.parents[2] / "ops"
 
 
 @dataclass(frozen=True)

@@ -105,7 +105,7 @@ seed_target_dir() {
     mkdir -p "$CARGO_TARGET_DIR"
     # Cargo holds this lock while it builds.
     flock "$first/.cargo-lock" rsync --archive --hard-links --exclude '*tidepool[-_]*' \
-        --include '/debug/'{.fingerprint,build,deps} --exclude '/debug/*' "$first" "$CARGO_TARGET_DIR"
+        --include=/debug/{.fingerprint,build,deps} --exclude '/debug/*' "$first" "$CARGO_TARGET_DIR"
 }
 
 # Removes what another checkout has built in this target directory; dependencies stay. Cargo compares the times

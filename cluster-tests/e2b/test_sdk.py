@@ -98,6 +98,10 @@ def test_metadata_tells_of_lost_processes(create):
     for info in [sandbox.get_info(), listed]:
         incidents = json.loads(info.metadata["tidepool.incidents"])
         assert [one["kind"] for one in incidents if one["masked"]] == ["processes_lost"]
+    sandbox.kill()
+    argv = ["tidepool", "--json", "events", "--kind=sandbox.removed"]
+    page = json.loads(subprocess.check_output([*argv, f"--label=episode={label['episode']}"]))
+    assert [event["details"]["masked"] for event in page["events"]] == ["true"]
 
 
 def test_commands_run_once_while_kills_come_at_any_moment(box):

@@ -45,7 +45,7 @@ class Host:
     def spawn(self) -> None:
         argv = [f"{self.binaries}/tidepool-host", f"--state-dir={self.state}", *self._options]
         argv += [f"--socket={self.socket}", f"--host-name={self.name}"]
-        env = os.environ | {"TIDEPOOL_REGISTRIES": "none"}
+        env = os.environ | {"TIDEPOOL_REGISTRIES": "none", "TIDEPOOL_MASK_CPU_WAIT": "100"}
         if self._may_pull:
             del env["TIDEPOOL_REGISTRIES"]
         self.daemon = launcher.Daemon(argv, self.directory / "log", env)

@@ -61,6 +61,12 @@ impl Api {
         self.run(async { self.host.ask(&call).await.with_context(|| call.to_string()) })
     }
 
+    /// Like [`Self::ask`], with a further header.
+    pub fn ask_with<T>(&self, header: &str, value: &str, call: Call<T>) -> Result<T> {
+        let host = self.host.clone().with_header(header.parse()?, value);
+        self.run(async { host.ask(&call).await.with_context(|| call.to_string()) })
+    }
+
     /// Sends a call that must fail, and returns its error.
     pub fn expect_failure<T>(&self, call: Call<T>) -> ClientError {
         let result = self.run(async { Ok(self.host.ask(&call).await) });

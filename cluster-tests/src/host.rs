@@ -307,6 +307,8 @@ impl TestHost {
             .stderr(log);
         // No test reaches a registry, unless it names its own.
         command.env("TIDEPOOL_REGISTRIES", "none");
+        // Other tests keep each sandbox from its CPUs. An option overrides this variable.
+        command.env("TIDEPOOL_MASK_CPU_WAIT", "100");
         command.args(&self.options).envs(self.env.clone());
         if let Some(criu) = &self.criu {
             command.arg("--criu").arg(criu);

@@ -45,7 +45,7 @@ pub(crate) fn list_incidents(result: &Value) -> Vec<String> {
 /// Leaves out freezes, which a busy machine causes by itself.
 pub(crate) fn list_told(host: &TestHost, sandbox: &str) -> Vec<String> {
     let mut told = list_incidents(&host.exec(sandbox, "true")["turn"]);
-    told.retain(|kind| kind != "host_freeze");
+    told.retain(|kind| !kind.starts_with("host_freeze"));
     told
 }
 
@@ -234,7 +234,7 @@ fn write_with_a_used_key_needs_the_same_content_and_tells_if_it_is_undone() {
 }
 
 /// Returns the freezer of a sandbox, as the host's lease guard and its evictions use it.
-fn find_freezer(host: &TestHost, id: &str) -> std::path::PathBuf {
+pub(crate) fn find_freezer(host: &TestHost, id: &str) -> std::path::PathBuf {
     let init = host.processes(id).into_iter().find(is_init).unwrap();
     let cgroups = std::fs::read_to_string(format!("/proc/{init}/cgroup")).unwrap();
     let own = cgroups
@@ -294,10 +294,12 @@ fn freeze_by_the_host_is_told_and_only_a_pause_counts_against_the_time_limit() {
                 .is_some(),
             "{ended:?}"
         );
-        assert_eq!(ended.turn.masked, code != 0);
+        assert!(ended.turn.masked, "the exit code has no say: {ended:?}");
     }
     api.ask(calls::resume_sandbox("paused")).unwrap();
-    assert_eq!(finish("paused", &passing).status, ExitStatus::TimedOut);
+    let paused = finish("paused", &passing);
+    assert_eq!(paused.status, ExitStatus::TimedOut);
+    assert!(paused.turn.mask.is_empty(), "{paused:?}");
 }
 
 #[test]

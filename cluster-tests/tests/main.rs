@@ -27,6 +27,7 @@ mod lifecycle;
 mod limits;
 mod logs;
 mod machine;
+mod masks;
 mod matrix;
 mod merge;
 mod microvms;

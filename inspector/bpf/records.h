@@ -8,8 +8,8 @@
 
 // A registered sandbox: a cell of SANDBOXES, mapped into the loader's memory.
 //
-// The loader writes the first cache line, except `full`; the programs write the rest. Counters only
-// grow, so no increment is lost. Only `rings` is reset, when the loader claims the cell.
+// The loader writes the first cache line, except `full` and `no_space`; the programs write the rest.
+// Counters only grow, so no increment is lost. Only `rings` is reset, when the loader claims the cell.
 struct sandbox {
 	u32 pid_ns; // 0 if the cell is free; written last when it is claimed
 	u32 slot;   // never used twice while the programs are loaded
@@ -18,7 +18,8 @@ struct sandbox {
 	u64 interval; // number of the current interval, which the next reading ends; never 0
 	u64 allow; // limit of `logged` until the loader drains LOG
 	u64 full;  // the interval that ran out of room: nothing more is logged in it
-	u64 pad1[3];
+	u64 no_space; // 1 if a call has failed with ENOSPC; the programs set it, the loader takes it
+	u64 pad1[2];
 
 	u64 logged;      // entries put into LOG
 	u64 overflow;    // changes without room in LOG; only the first of an interval counts

@@ -248,6 +248,22 @@ impl Inspector {
         DiskWatch::begin(&self.registry, dev)
     }
 
+    /// Begins or ends the watch for system calls that fail with `ENOSPC`. The watch slows every
+    /// system call of the machine a little.
+    ///
+    /// # Errors
+    /// The probe set is `walk`, or a call into the kernel failed.
+    pub fn watch_lack_of_space(&self, is_wanted: bool) -> Result<(), InspectorError> {
+        let mut registry = self.lock();
+        (registry.require_probes("see failed writes")?).watch_lack_of_space(is_wanted)
+    }
+
+    /// Returns whether that watch has seen a call of the sandbox fail since the last take.
+    #[must_use]
+    pub fn take_lack_of_space(&self, slot: SandboxSlot) -> bool {
+        self.lock().take_lack_of_space(slot)
+    }
+
     /// The reader of interrupted waits. [`ProbeSet::Walk`] has none.
     #[must_use]
     pub fn wait_reader(&self) -> Option<Arc<WaitReader>> {

@@ -284,6 +284,12 @@ impl Registry {
         }
     }
 
+    pub(crate) fn take_lack_of_space(&self, slot: SandboxSlot) -> bool {
+        let cell = self.sandboxes.get(&slot.0).and_then(|own| own.cell);
+        let found = self.probes.as_ref().zip(cell);
+        found.is_some_and(|(probes, cell)| probes.sandboxes.take_no_space(cell))
+    }
+
     pub(crate) fn drain_logs(&mut self) {
         if let Some(probes) = &mut self.probes {
             self.logs.drain(probes);

@@ -63,6 +63,8 @@ pub enum ErrorReason {
     NoRoom,
     /// The volume has a writer, which must be removed or restored first.
     VolumeInUse,
+    /// Another client has taken the sandbox over.
+    TakenOver,
     /// The kind says all. Also stands for reasons that a later version adds.
     #[serde(other)]
     Other,

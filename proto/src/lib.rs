@@ -47,6 +47,7 @@ pub mod ids;
 pub mod image_keys;
 pub mod labels;
 pub mod manifest;
+pub mod mask;
 mod messages;
 pub mod needs;
 pub mod placement;

@@ -22,6 +22,12 @@ pub enum TurnNote {
     LastOfInstance,
     /// The turn returns to the state at the end of an earlier turn.
     Rollback,
+    /// An incident that masks the state at the turn's end.
+    Mask(Incident),
+    /// A part of the [`crate::exec_output::OutputOrder`] of the turn's command.
+    Order(String),
+    /// The streams have alternated more often than those notes tell.
+    OrderCut,
 }
 
 impl Evidence {
@@ -34,6 +40,19 @@ impl Evidence {
         for incident in incidents.iter() {
             self.add_note(&TurnNote::Incident(incident.clone()));
         }
+    }
+
+    pub fn add_mask(&mut self, mask: &Incidents) {
+        for incident in mask.iter() {
+            self.add_note(&TurnNote::Mask(incident.clone()));
+        }
+    }
+
+    pub fn read_mask(&self) -> Incidents {
+        Incidents::from_iter(self.iter_notes().filter_map(|note| match note {
+            TurnNote::Mask(incident) => Some(incident),
+            _ => None,
+        }))
     }
 
     /// Lists the notes that this release knows.
@@ -60,13 +79,15 @@ impl Evidence {
 }
 
 impl TurnRecord {
-    /// Lists the incidents that the next result has to tell. A freeze concerns only its command.
+    /// Lists the incidents that the next result has to tell. Short freezes concern only their
+    /// command.
     pub fn list_untold(&self) -> Incidents {
         if self.result.is_some() && !self.evidence.has_note(&TurnNote::Untold) {
             return Incidents::default();
         }
         let incidents = self.evidence.list_incidents().into_iter();
-        Incidents::from_iter(incidents.filter(|own| own.kind != IncidentKind::HostFreeze))
+        let is_lasting = |own: &Incident| own.masked || own.kind != IncidentKind::HostFreeze;
+        Incidents::from_iter(incidents.filter(is_lasting))
     }
 }
 
@@ -83,7 +104,7 @@ mod tests {
             ],
             ..Evidence::default()
         };
-        let incidents = Incidents::from_iter([Incident::of_memory_kill()]);
+        let incidents = Incidents::from_iter([crate::mask::Disturbance::MemoryKill.judge()]);
         evidence.add_incidents(&incidents);
         evidence.add_note(&TurnNote::Rollback);
         assert_eq!(evidence.list_incidents(), incidents);

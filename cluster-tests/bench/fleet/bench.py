@@ -11,7 +11,7 @@ parts:
   network  the CPU time that a network adds to a start and a removal, as one host fills
   cost     the CPU time of a whole episode, against release 0.5.0
   rewards  graded episodes while hosts die and are replaced, beside plain containers
-  episodes worker processes run episodes through the Python client, under five kinds of faults
+  episodes worker processes run episodes twice, without faults and under eleven kinds of them
   notice   a spot host gets a notice of 30 s while commands run in its sandboxes
   churn    every host and every store node is replaced while episodes run
 
@@ -45,12 +45,24 @@ method:
     grade depends on a file and on the memory of a process. Every 20 s, the oldest of three hosts
     dies and a new host starts. Each episode also runs in a container of plain runc, which dies
     with the host on which the episode began and is not run again.
-  - `episodes`: 12 forked workers share one Python client, and solve 1,000 such episodes, with a
-    time limit of 10 s for each step and a time to live of 30 s. With `--ray`, the workers are
-    those of Ray. Every 20 s, one of three hosts dies, hangs or is cut off for 8 s, or three
-    sandboxes outgrow its 512 MiB, or each store node stops in turn for 2.5 s. An episode is
-    touched if it ran during a fault on the host where it began, or during a stop of the store
-    nodes. An exception counts as a wrong reward.
+  - `episodes`: 12 forked workers share one Python client. With `--ray`, the workers are those of
+    Ray. They solve 1,000 episodes that are drawn from fresh seeds. An episode may have a server in
+    bash, Python or Node.js, a connection to the outside, a filter on its output, a write of 48 MiB
+    and a fork for grading. Its grader has a time limit of 9 s for a second of work.
+    Then all episodes run again, with one of these faults every 20 s:
+      dead, hung, cut_off   one of three hosts is gone for 8 s
+      pressure              three sandboxes outgrow a host's 512 MiB
+      move                  all sandboxes of a host move
+      restart               a daemon is killed, and starts again
+      full_disk             other software fills a host's disk for 8 s
+      leader                each store node stops in turn for 2.5 s
+      no_majority           two store nodes stop for 16 s
+      neighbours            six sandboxes compute for 8 s
+      killed_trainer        all workers are killed, and resume their episodes
+    A reward is wrong if any output or exit code differs from the first run, or a call raises. An
+    episode is touched if it ran during a fault on its host, or during one of the last four faults.
+    All shares are of all episodes, except `needless_masked_share`. That is the masked share of the
+    episodes that met only a failover, kept no connection, and did not differ.
   - In `storm`, 16 surviving daemons share the cores that serve 2 daemons in `failover`.
 """
 
@@ -76,6 +88,7 @@ from cluster import Cluster, run_cluster
 from costs import measure_cost, measure_network
 from cpu_time import CountedCluster
 from episodes import find_interpreter, measure_episodes
+from faults import FaultyCluster
 from launcher import isolate_network, remove_directory
 from memory import measure_memory
 from rewards import measure_rewards
@@ -161,8 +174,14 @@ def measure(part: str, options: argparse.Namespace, directory: Path, root: Path)
             if part == "churn":
                 return measure_churn(fleet)
             return measure_notice(fleet, max(options.sandboxes // 12, 1))
+    if part == "episodes":
+        faulty = FaultyCluster(
+            options.binaries, directory, options.host_mib, not options.no_network
+        )
+        with run_cluster(faulty, options.root_with_node, FEW_HOSTS):
+            return measure_episodes(faulty, options)
     hosts = options.hosts if part == "storm" else FEW_HOSTS
-    is_limited = part in ("memory", "bursts", "episodes")
+    is_limited = part in ("memory", "bursts")
     limits = [f"--total-memory={options.host_mib}MiB"] if is_limited else []
     cluster = Cluster(options.binaries, directory, limits, has_network=not options.no_network)
     with run_cluster(cluster, root, hosts):
@@ -172,8 +191,6 @@ def measure(part: str, options: argparse.Namespace, directory: Path, root: Path)
             figures = measure_bursts(cluster, options.rounds, options.burst, options.host_mib)
         elif part == "rewards":
             figures = measure_rewards(cluster, root, options.episodes, options.death_every)
-        elif part == "episodes":
-            figures = measure_episodes(cluster, options)
         elif part == "storm":
             add_sandboxes(cluster, 0, options.sandboxes)
             measure_turns(cluster)
@@ -215,14 +232,19 @@ def run_parts(options: argparse.Namespace, root: Path) -> tuple[Figures, dict[st
     return {name: round(value, 3) for name, value in figures.items()}, errors
 
 
+def make_root(name: str) -> Path:
+    return Path(subprocess.check_output([OPS / "rootfs", name], text=True).strip())
+
+
 def main() -> int:
     options = parse_options()
     if os.geteuid() != 0:
         raise BenchError("the benchmark runs sandboxes, so it needs root")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    root = Path(subprocess.check_output([OPS / "rootfs", "lean"], text=True).strip())
+    root = make_root("lean")
     if "episodes" in options.parts:
         options.interpreter = find_interpreter(options.ray)
+        options.root_with_node = make_root("node")
     if "cost" in options.parts:
         prepare_cost(options)
     choose_programs()

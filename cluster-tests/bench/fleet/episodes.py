@@ -1,6 +1,6 @@
-"""The part `episodes`: a trainer's workers run graded episodes while the cluster suffers faults.
+"""The part `episodes`: a trainer's workers run each drawn episode twice, once without faults.
 
-A script solves each episode, so each other answer is a wrong reward, unless its episode is masked.
+An episode that differs from that twin has a wrong reward, unless the episode is masked.
 """
 
 import argparse
@@ -12,30 +12,19 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import asdict
 from pathlib import Path
-from typing import Any
 
 from machine import say
 
-from cluster import IMAGE, Cluster
-from faults import list_faults
-from rewards import SOLUTION, STEPS
+from cluster import IMAGE
+from drawn_episodes import Episode, draw_episode
+from faults import KINDS, Fault, FaultyCluster, strike
+from outside import serve_outside
+from twins import Outcome, Twins, count_figures, list_touching
 
 HERE = Path(__file__).resolve().parent
 OPS = HERE.parents[2] / "ops"
-
-
-@dataclass(frozen=True)
-class Fault:
-    kind: str
-    host: str
-    began: float
-    ended: float
-
-    def touches(self, episode: dict[str, Any]) -> bool:
-        is_there = self.kind == "leader" or episode.get("host", self.host) == self.host
-        return bool(is_there and episode["began"] < self.ended and self.began < episode["ended"])
 
 
 def find_interpreter(uses_ray: bool) -> Path:
@@ -45,53 +34,50 @@ def find_interpreter(uses_ray: bool) -> Path:
     return Path(directory.strip()) / "bin/python"
 
 
-def keep_harming(
-    cluster: Cluster, options: argparse.Namespace, done: threading.Event
-) -> list[Fault]:
+def keep_harming(cluster: FaultyCluster, every_s: float, done: threading.Event) -> list[Fault]:
     """Draws the faults like cards, so that each kind comes equally often."""
-    faults, began = list_faults(options.host_mib), time.monotonic()
+    began = time.monotonic()
     past: list[Fault] = []
     deck: list[str] = []
-    while not done.wait(began + (len(past) + 1) * options.death_every - time.monotonic()):
-        deck = deck or random.sample(list(faults), len(faults))
-        kind, host, since = deck.pop(), random.choice(list(cluster.living)), time.time()
-        faults[kind](cluster, host)
-        past.append(Fault(kind, host, since, time.time()))
+    while not done.wait(began + (len(past) + 1) * every_s - time.monotonic()):
+        deck = deck or random.sample(list(KINDS), len(KINDS))
+        past.append(strike(cluster, deck.pop(), random.choice(list(cluster.living))))
     return past
 
 
-def run_workers(cluster: Cluster, options: argparse.Namespace) -> list[dict[str, Any]]:
-    task = {"hosts": [str(api.socket_path) for api in cluster.living.values()], "image": IMAGE}
-    task |= {"steps": STEPS}
-    sizes = {"episodes": options.worker_episodes, "uses_ray": options.ray}
-    sizes["network"] = cluster.has_network
+def run_workers(
+    cluster: FaultyCluster, options: argparse.Namespace, run: str, episodes: dict[int, Episode]
+) -> dict[int, Outcome]:
+    directory = cluster.trainer_directory = cluster.directory / run
+    directory.mkdir()
+    named = [asdict(own) | {"name": f"{run}-{n}", "image": IMAGE} for n, own in episodes.items()]
+    hosts = [str(api.socket_path) for api in cluster.living.values()]
+    task = {"hosts": hosts, "episodes": named, "uses_ray": options.ray}
+    (directory / "task.json").write_text(json.dumps(task))
     env = os.environ | {"PYTHONPATH": str(OPS / "python"), "RAY_USAGE_STATS_ENABLED": "0"}
     env["RAY_TMPDIR"] = str(cluster.directory)
-    argv = [options.interpreter, "-BP", HERE / "episode_workers.py", json.dumps(task | sizes)]
-    lines = subprocess.check_output(argv, env=env, text=True).splitlines()
-    # Ray prints lines of its own.
-    return [json.loads(line) for line in lines if line.startswith("{")]
+    argv = [options.interpreter, "-BP", HERE / "episode_workers.py", directory]
+    began = time.monotonic()
+    subprocess.run(argv, env=env, stdout=subprocess.DEVNULL, check=True)
+    say(f"{len(episodes)} {run} episodes took {time.monotonic() - began:.0f} s")
+    return {n: json.loads((directory / f"{run}-{n}.end").read_text()) for n in episodes}
 
 
-def measure_episodes(cluster: Cluster, options: argparse.Namespace) -> dict[str, float]:
+def measure_episodes(cluster: FaultyCluster, options: argparse.Namespace) -> dict[str, float]:
+    first = random.randrange(10**9)
+    say(f"the seeds begin at {first}")
+    seeds = range(first, first + options.worker_episodes)
+    episodes = {seed: draw_episode(seed, cluster.has_network) for seed in seeds}
     done = threading.Event()
-    with ThreadPoolExecutor(1) as background:
-        harming = background.submit(keep_harming, cluster, options, done)
+    with serve_outside(), ThreadPoolExecutor(1) as background:
+        calm = run_workers(cluster, options, "calm", episodes)
+        harming = background.submit(keep_harming, cluster, options.death_every, done)
         try:
-            episodes = run_workers(cluster, options)
+            harmed = run_workers(cluster, options, "harmed", episodes)
         finally:
             done.set()
     faults = harming.result()
-    wrong = [one for one in episodes if one["answer"] != SOLUTION and not one["masked"]]
-    for episode in wrong:
-        say(f"wrong, and not masked: {episode}")
-    kinds = Counter(kind for one in episodes for kind in one.get("incidents", ()))
-    say(f"faults: {dict(Counter(fault.kind for fault in faults))}; incidents: {dict(kinds)}")
-    touched = sum(any(fault.touches(one) for fault in faults) for one in episodes)
-    return {
-        "worker_episodes": len(episodes),
-        "faults": len(faults),
-        "unmasked_wrong_rewards": len(wrong),
-        "touched_share": touched / len(episodes),
-        "masked_share": sum(one["masked"] for one in episodes) / len(episodes),
-    }
+    say(f"faults: {dict(Counter(fault.kind for fault in faults))}")
+    met = {n: list_touching(faults, f"harmed-{n}", harmed[n]) for n in seeds}
+    pairs = [Twins(n, episodes[n], calm[n], harmed[n], met[n]) for n in seeds]
+    return {"faults": len(faults), **count_figures(pairs)}

@@ -1,21 +1,60 @@
 """The faults that the part `episodes` draws. Each one ends by itself."""
 
 import os
+import random
 import shlex
+import shutil
 import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from http.client import HTTPException
+from pathlib import Path
 
 from machine import BenchError, run
 
 from cluster import Cluster, run_all
+from launcher import wait_until
 
 # A host loses its sandboxes within this time.
 OUTAGE_S = 8
 # A store node loses its leadership within this time.
 STOP_S = 2.5
+# Hosts freeze their sandboxes for longer than the graders' own time limits.
+STORE_OUTAGE_S = 16
 HOGS = 3
+NEIGHBOURS = 6
+HOST_DISK = "16G"
+# It is less than a host keeps for itself.
+FREE_ON_FULL_DISK = 400 << 20
+
+
+@dataclass(frozen=True)
+class Fault:
+    kind: str
+    host: str | None
+    """None if it has hit all hosts."""
+    episodes: frozenset[str]
+    """The episodes that had a sandbox on that host at the start."""
+    began: float
+    ended: float
+
+
+class FaultyCluster(Cluster):
+    """Each host has a disk of its own, so that one of the disks can fill."""
+
+    def __init__(self, binaries: Path, directory: Path, host_mib: int, has_network: bool) -> None:
+        super().__init__(binaries, directory, [f"--total-memory={host_mib}MiB"], has_network)
+        self.host_mib = host_mib
+        self.trainer_directory = directory
+
+    def add_host(self) -> None:
+        state = self.directory / self.name_next_host() / "state"
+        state.mkdir(parents=True)
+        run("mkfs.ext4", "-q", "-m0", "-O^has_journal", state.with_name("disk"), HOST_DISK)
+        run("mount", "-o", "loop,noinit_itable", state.with_name("disk"), state)
+        super().add_host()
 
 
 def kill_host(cluster: Cluster, host: str) -> None:
@@ -62,8 +101,9 @@ def change_leaders(cluster: Cluster, _host: str) -> None:
         stop_process(pid, STOP_S)
 
 
-def press_memory(cluster: Cluster, host: str, host_mib: int) -> None:
+def press_memory(cluster: FaultyCluster, host: str) -> None:
     """Lets sandboxes outgrow a host together."""
+    host_mib = cluster.host_mib
     names = [f"hog-{time.monotonic_ns()}-{number}" for number in range(HOGS)]
     steps = host_mib * 2 // 5 // 4
     program = f"""import time
@@ -80,11 +120,85 @@ time.sleep(2)"""
     run_all(grow, names)
 
 
-def list_faults(host_mib: int) -> dict[str, Callable[[Cluster, str], None]]:
-    return {
-        "dead": kill_host,
-        "hung": hang_host,
-        "cut_off": cut_off_host,
-        "leader": change_leaders,
-        "pressure": lambda cluster, host: press_memory(cluster, host, host_mib),
-    }
+def move_sandboxes(cluster: Cluster, host: str) -> None:
+    others = [name for name in cluster.living if name != host]
+
+    def move(sandbox: str) -> None:
+        # Its episode may end meanwhile.
+        with suppress(BenchError, OSError, HTTPException):
+            request = {"host": random.choice(others)}
+            cluster.living[host].call("POST", f"sandboxes/{sandbox}/move", request)
+
+    run_all(move, [own["id"] for own in cluster.list_sandboxes() if own.get("host") == host])
+
+
+def restart_daemon(cluster: Cluster, host: str) -> None:
+    """Kills only the daemon, whose sandboxes run on."""
+    pid = cluster.living[host].pid
+    cluster.living = {name: api for name, api in cluster.living.items() if name != host}
+    os.kill(pid, signal.SIGKILL)
+    wait_until("the daemon has ended", lambda: not any(Path(f"/proc/{pid}/fd").glob("*")))
+    cluster.start_host(host)
+
+
+def stop_majority(cluster: Cluster, _host: str) -> None:
+    first, second = random.sample(cluster.store_pids, 2)
+    with keep_stopped(first):
+        stop_process(second, STORE_OUTAGE_S)
+
+
+def fill_disk(cluster: Cluster, host: str) -> None:
+    filler = cluster.directory / host / "state/filler"
+    free = shutil.disk_usage(filler.parent).free
+    try:
+        run("fallocate", "--length", str(free - FREE_ON_FULL_DISK), filler)
+        time.sleep(OUTAGE_S)
+    finally:
+        filler.unlink(missing_ok=True)
+
+
+def run_neighbours(cluster: Cluster, host: str) -> None:
+    """All hosts share the machine's CPUs, so this fault hits them all."""
+
+    def compute(name: str) -> None:
+        with suppress(BenchError):
+            cluster.create(name, host=host, network=False)
+            cluster.exec(name, f"while ((SECONDS < {OUTAGE_S})); do :; done")
+        cluster.remove(name)
+
+    run_all(compute, [f"neighbour-{time.monotonic_ns()}-{n}" for n in range(NEIGHBOURS)])
+
+
+def kill_trainer(cluster: FaultyCluster, _host: str) -> None:
+    for worker in list(cluster.trainer_directory.glob("*.worker")):
+        worker.unlink()
+        # A worker that has ended may have left its pid to another program.
+        with suppress(OSError):
+            program = Path(f"/proc/{worker.stem}/cmdline").read_bytes()
+            if program.startswith(b"ray::") or bytes(cluster.trainer_directory) in program:
+                os.kill(int(worker.stem), signal.SIGKILL)
+
+
+OF_ONE_HOST: dict[str, Callable[[FaultyCluster, str], None]] = {
+    "dead": kill_host,
+    "hung": hang_host,
+    "cut_off": cut_off_host,
+    "pressure": press_memory,
+    "move": move_sandboxes,
+    "restart": restart_daemon,
+    "full_disk": fill_disk,
+}
+KINDS = OF_ONE_HOST | {
+    "leader": change_leaders,
+    "no_majority": stop_majority,
+    "neighbours": run_neighbours,
+    "killed_trainer": kill_trainer,
+}
+FAILOVERS = frozenset(["dead", "hung", "cut_off"])
+
+
+def strike(cluster: FaultyCluster, kind: str, host: str) -> Fault:
+    there = [own["name"] for own in cluster.list_sandboxes() if own.get("host") == host]
+    episodes, began = frozenset(name.removesuffix(".fork") for name in there), time.time()
+    KINDS[kind](cluster, host)
+    return Fault(kind, host if kind in OF_ONE_HOST else None, episodes, began, time.time())

@@ -5,6 +5,7 @@ use tidepool_cluster_tests::release::Release;
 
 use super::{LAST, read_recorded_turn, run_line, upgrade_daemon};
 use crate::incidents::{TRACE, list_incidents, list_told};
+use crate::masks::read_mask;
 
 const LOSS: &str = "processes_lost!";
 const KEYED: &str = "exec told --key once -- true";
@@ -33,5 +34,6 @@ fn incidents_and_exit_codes_of_the_last_release_open_whole() {
     assert_eq!(list_told(&host, "told"), [""; 0]);
     assert_eq!(list_told(&host, "untold"), [LOSS]);
     assert_eq!(list_told(&host, "untold"), [""; 0]);
+    assert_eq!(read_mask(&host, "untold"), ["processes_lost"]);
     assert_eq!(host.cli(["wait", "job"]).code, 77);
 }

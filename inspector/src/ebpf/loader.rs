@@ -10,7 +10,8 @@ use super::kernel_types::KernelTypes;
 use super::options::InspectorOptions;
 use super::probe_set::ProbeSet;
 use super::probes::{
-    LoadedProbes, MEMBER_ITERATOR, PROCESS_HOOKS, TASK_ITERATOR, WATCH_HOOKS, get_program,
+    LoadedProbes, MEMBER_ITERATOR, NO_SPACE_HOOK, PROCESS_HOOKS, TASK_ITERATOR, WATCH_HOOKS,
+    get_program,
 };
 use super::programs::{Hook, ProbeObject, TargetKind, objects_of};
 use super::waits::{WAIT_HOOKS, WAIT_ITERATOR, find_signal_mask};
@@ -176,7 +177,7 @@ fn load_hook(ebpf: &mut Ebpf, hook: Hook, btf: &Btf) -> Result<(), ProgramError>
 }
 
 fn load_watch_hooks(ebpf: &mut Ebpf) -> Result<(), InspectorError> {
-    for hook in WATCH_HOOKS {
+    for hook in WATCH_HOOKS.into_iter().chain([NO_SPACE_HOOK]) {
         let program: &mut RawTracePoint = get_program(ebpf, hook.program)?;
         program
             .load()

@@ -36,6 +36,8 @@ pub(super) const WATCH_HOOKS: [Hook; 2] = [
     Hook::new("tp_sys_enter", "sys_enter"),
     Hook::new("tp_signal", "signal_deliver"),
 ];
+/// Attached only while a disk has less room than its limit.
+pub(super) const NO_SPACE_HOOK: Hook = Hook::new("tp_no_space", "sys_exit");
 /// Reads the tasks of a sandbox among all tasks of the host.
 pub(super) const TASK_ITERATOR: &str = "iter_tasks";
 /// Reads the tasks of a sandbox alone.
@@ -53,6 +55,7 @@ pub(crate) struct LoadedProbes {
     hooks: Vec<Hook>,
     /// Dropping a link detaches its hook. Empty while no sandbox is registered.
     links: Vec<Box<dyn Any + Send>>,
+    no_space_link: Option<Box<dyn Any + Send>>,
     pub(crate) sandboxes: SandboxTable,
     pub(crate) host_writes: HostWrites,
     pub(crate) disks: DiskLog,
@@ -113,6 +116,7 @@ impl LoadedProbes {
                 take_map(&mut ebpf, "CALLS")?,
             ),
             links: Vec::new(),
+            no_space_link: None,
             has_member_iterator,
             hooks,
             object,
@@ -140,6 +144,18 @@ impl LoadedProbes {
     /// Detaches the hooks on files and processes.
     pub(crate) fn detach(&mut self) {
         self.links.clear();
+    }
+
+    /// Attaches or detaches the hook that sees calls fail for lack of space.
+    pub(crate) fn watch_lack_of_space(&mut self, is_wanted: bool) -> Result<(), InspectorError> {
+        if !is_wanted {
+            self.no_space_link = None;
+        } else if self.no_space_link.is_none() {
+            let link = attach_hook(&mut self.ebpf, NO_SPACE_HOOK);
+            let link = link.map_err(|e| InspectorError::kernel("cannot watch system calls", e))?;
+            self.no_space_link = Some(link);
+        }
+        Ok(())
     }
 
     /// Passes on all logged dirty inodes, up to an entry that is just being written.

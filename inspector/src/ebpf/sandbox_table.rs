@@ -34,7 +34,8 @@ struct Cell {
     interval: AtomicU64,
     allow: AtomicU64,
     full: AtomicU64,
-    pad1: [AtomicU64; 3],
+    no_space: AtomicU64,
+    pad1: [AtomicU64; 2],
     logged: AtomicU64,
     overflow: AtomicU64,
     events: AtomicU64,
@@ -95,6 +96,7 @@ impl SandboxTable {
         cell.dev.store(dev, Ordering::Relaxed);
         // Readings compare `rings` with 0, and the other counters with their previous values.
         cell.rings.store(0, Ordering::Relaxed);
+        cell.no_space.store(0, Ordering::Relaxed);
         cell.interval.fetch_add(1, Ordering::SeqCst);
         let counters = self.read_counters(index);
         let limit = counters.logged + log_quota;
@@ -127,6 +129,11 @@ impl SandboxTable {
             rings: read(&cell.rings),
             outside: read(&cell.outside),
         }
+    }
+
+    /// Returns whether a call has failed for lack of space since the last take.
+    pub(crate) fn take_no_space(&self, index: CellIndex) -> bool {
+        self.cell(index).no_space.swap(0, Ordering::SeqCst) != 0
     }
 
     /// Lets a sandbox log inodes until its `logged` counter reaches this value.

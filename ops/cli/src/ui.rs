@@ -6,6 +6,8 @@
 use std::io::{self, IsTerminal};
 use std::os::fd::BorrowedFd;
 
+use tidepool_proto::api::Incidents;
+
 use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, Width, presets};
 use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
@@ -56,13 +58,21 @@ impl Ui {
     }
 
     /// Warns of the incidents that mask a result, and gives the others as details.
-    pub(crate) fn tell_incidents(&self, incidents: &tidepool_proto::api::Incidents) {
+    pub(crate) fn tell_incidents(&self, incidents: &Incidents) {
         for incident in incidents.iter() {
             let message = crate::human::escape(&incident.message);
             match incident.masked {
                 true => self.warn(&format!("this result is masked: {message}")),
                 false => self.detail(&message),
             }
+        }
+    }
+
+    /// Warns of a mask, unless the result's own incidents have done so.
+    pub(crate) fn tell_mask(&self, mask: &Incidents, told: &Incidents) {
+        if let Some(first) = mask.iter().next().filter(|_| !told.is_masked()) {
+            let message = crate::human::escape(&first.message);
+            self.warn(&format!("this sandbox is masked: {message}"));
         }
     }
 

@@ -69,8 +69,9 @@ pub(crate) fn list_warnings(turn: &TurnInfo) -> Vec<String> {
     let unsaved = unsaved.map(|why| format!("the checkpoint has no processes: {why}"));
     let others = evidence.oom_kills().into_iter().chain(evidence.cut_calls());
     let others = others.map(str::to_owned).chain(turn.diverged.clone());
-    let masked = turn.incidents.iter().filter(|incident| incident.masked);
-    let others = others.chain(masked.map(|incident| incident.message.clone()));
+    let mut mask = turn.mask.clone();
+    mask.add_to_mask(turn.incidents.iter());
+    let others = others.chain(mask.into_iter().map(|incident| incident.message));
     others.chain(unsaved).chain(turn.egress.clone()).collect()
 }
 

@@ -11,7 +11,7 @@ import pytest
 from cluster import HOSTS, IMAGE, SOCKETS, kill_host, long
 from counter import PORT, ask_counter, start_counter
 
-from tidepool import AsyncClient, FileEvent, Output, UnavailableError
+from tidepool import AsyncClient, ConflictError, FileEvent, Output, UnavailableError
 from tidepool.output import collect_result
 
 WAIT = "echo waiting; until [ -e go ]; do sleep 0.1; done"
@@ -94,7 +94,9 @@ def find_daemon(path):
     return struct.unpack("3i", credentials)[0]
 
 
-def test_host_killed_between_calls_keeps_files_processes_ports_and_watches(sandbox):
+def test_host_killed_between_calls_keeps_files_processes_ports_and_watches(client, sandbox):
+    earlier = client.get(sandbox.id)
+    sandbox.take_over()
     start_counter(sandbox)
     host = sandbox.describe().host
     command = sandbox.start("read a; read b; echo $a $b", stdin=True)
@@ -111,6 +113,8 @@ def test_host_killed_between_calls_keeps_files_processes_ports_and_watches(sandb
     assert command.wait().text == "before after\n"
     assert sandbox.files.read("moved") == b"text"
     assert sandbox.describe().host != host
+    with pytest.raises(ConflictError, match="has taken"):
+        earlier.exec("true")
 
 
 @long

@@ -5,7 +5,7 @@ import pickle
 import pytest
 from cluster import HOSTS, IMAGE
 
-from tidepool import Client, ConflictError
+from tidepool import Client, ConflictError, MaskedError
 
 TRACE = """python3 -c 'import ctypes, os, time
 child = os.fork()
@@ -66,6 +66,20 @@ def test_fork_without_processes_is_masked_and_found_by_its_label(client):
     assert [(event.sandbox, event.details["masked"]) for event in page.events] == [
         (fork.name, "true")
     ]
+
+
+def test_new_handles_and_forks_know_the_mask_and_a_client_can_raise_it(client, sandbox):
+    step = sandbox.exec(TRACE)
+    with sandbox.fork(checkpoint=step.checkpoint) as lossy, Client(raise_on_mask=True) as strict:
+        lossy.exec("echo 0 >reward")
+        assert [incident.kind for incident in lossy.exec("true").mask] == ["processes_lost"]
+        with lossy.fork() as grader:
+            assert grader.masked and client.get(lossy.name).masked
+        again = strict.get(lossy.name)
+        for call in (lambda: again.exec("true"), lambda: again.files.read("reward")):
+            with pytest.raises(MaskedError, match="without its processes"):
+                call()
+        assert strict.get(sandbox.name).exec("true").code == 0
 
 
 def test_client_learns_the_other_hosts_and_uses_them_last():

@@ -25,7 +25,7 @@ PLACES = {
     "Project": "ComposeProject",
     "Started": "ExecEvent started",
 }
-FROM_TURN = "checkpoint diverged egress incidents masked"
+FROM_TURN = "checkpoint diverged egress incidents mask masked"
 # The fields of a schema that its record lacks.
 LEFT_OUT = {
     "Event": "team",

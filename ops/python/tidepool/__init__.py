@@ -4,8 +4,8 @@
         print(sandbox.exec("uname -a").text)
 
 Layers, from the top: `adapters`, `sync`, `client`, `builds`, `sandbox`, `volumes`, then `commands`,
-`files`, `ports`, `logs`, `egress`, `forks`, `monitoring` and `renewals`, then `api`, then
-`watchdog`, `hosts`, `orphans` and `endpoints`. `sync` runs the async logic on a thread.
+`files`, `ports`, `logs`, `egress`, `forks`, `monitoring` and `renewals`, then `handles` and `api`,
+then `watchdog`, `hosts`, `orphans` and `endpoints`. `sync` runs the async logic on a thread.
 """
 
 from .client import AsyncClient
@@ -18,6 +18,7 @@ from .errors import (
     DeadSandboxError,
     DeniedError,
     InvalidError,
+    MaskedError,
     NotFoundError,
     TidepoolError,
     UnavailableError,
@@ -82,6 +83,7 @@ __all__ = [
     "Lifetime",
     "Log",
     "LogEntry",
+    "MaskedError",
     "MissedEventsError",
     "NotFoundError",
     "Output",

@@ -16,6 +16,7 @@ from typing import Any
 
 import httpx
 
+from .changes import KEY_HEADER, REPLAYED_HEADER, Change, check_key
 from .endpoints import Endpoint
 from .errors import DeadSandboxError, TidepoolError, UnavailableError, parse_error
 from .hosts import Hosts
@@ -35,9 +36,8 @@ def make_key() -> str:
 
 
 def choose_key(own: str | None) -> str:
-    """Returns the caller's key or a new one. The number 0 would silently count as no key."""
-    if own is not None and not isinstance(own, str):
-        raise TypeError(f"a key is a string, not {own!r}")
+    """Returns the caller's key or a new one."""
+    check_key(own)
     return own or make_key()
 
 
@@ -54,8 +54,11 @@ class RoomWait:
 class Api:
     """The hosts of one cluster. Each of them answers for every sandbox."""
 
-    def __init__(self, endpoints: list[Endpoint], retry_for: float) -> None:
+    def __init__(
+        self, endpoints: list[Endpoint], retry_for: float, raises_on_mask: bool = False
+    ) -> None:
         self.hosts = Hosts(endpoints)
+        self.raises_on_mask = raises_on_mask
         self.retry_for = retry_for
         self.has_answered = False
         self.watchdog = Watchdog(self.hosts, retry_for)
@@ -68,7 +71,7 @@ class Api:
 
     def __reduce__(self) -> tuple[object, ...]:
         named = tuple(endpoint.arguments for endpoint in self.hosts.named)
-        return find_shared_api, (named, self.retry_for), self._list_spares()
+        return find_shared_api, (named, self.retry_for, self.raises_on_mask), self._list_spares()
 
     def __setstate__(self, spares: list[str]) -> None:
         self.hosts.set_spares(self._list_spares() or spares)
@@ -78,16 +81,20 @@ class Api:
 
     def copy(self) -> "Api":
         """Returns the same hosts with connections of their own."""
-        api = Api([Endpoint(*endpoint.arguments) for endpoint in self.hosts.named], self.retry_for)
+        endpoints = [Endpoint(*endpoint.arguments) for endpoint in self.hosts.named]
+        api = Api(endpoints, self.retry_for, self.raises_on_mask)
         api.hosts.set_spares(self._list_spares())
         return api
 
     @asynccontextmanager
-    async def open(self, method: str, path: str, **options: Any) -> AsyncIterator[httpx.Response]:
+    async def open(
+        self, method: str, path: str, *, change: Change | None = None, **options: Any
+    ) -> AsyncIterator[httpx.Response]:
         """Sends a request once. The options are those of `httpx.Request`."""
         endpoint = self.endpoints[0]
         await self.hosts.learn_if_due()
         request = httpx.Request(method, f"{endpoint.url}/v1/{path}", **options)
+        request.headers.update(change.list_headers() if change else {})
         async with aclosing(await self.watchdog.wait(endpoint, endpoint.send(request))) as response:
             self.has_answered = True
             assert isinstance(response.stream, httpx.AsyncByteStream)
@@ -95,6 +102,11 @@ class Api:
             if response.is_error:
                 raise parse_failure(response.status_code, await response.aread())
             self.hosts.note_success(endpoint)
+            if KEY_HEADER in request.headers and REPLAYED_HEADER not in response.headers:
+                raise TidepoolError(
+                    f"the host at {endpoint.address} is older than 0.7, and has carried out this "
+                    "call without its key; upgrade the host"
+                )
             yield response
 
     async def call(
@@ -117,9 +129,11 @@ class Api:
 
 
 @cache
-def find_shared_api(hosts: tuple[tuple[str, Path, str | None], ...], retry_for: float) -> Api:
+def find_shared_api(
+    hosts: tuple[tuple[str, Path, str | None], ...], retry_for: float, raises_on_mask: bool = False
+) -> Api:
     """Lets all unpickled handles of a process share their connections."""
-    return Api([Endpoint(*arguments) for arguments in hosts], retry_for)
+    return Api([Endpoint(*arguments) for arguments in hosts], retry_for, raises_on_mask)
 
 
 class Retry:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from .api import Api, Retry, describe_cut_answer, make_key, read_lines, read_result
 from .build_context import locate_dockerfile, pack_context, read_text
+from .changes import Change
 from .errors import BuildError, parse_error
 from .files import read_chunks
 from .records import ImageInfo, Json, parse_record
@@ -16,7 +17,12 @@ MAX_QUOTED = 2000
 
 
 async def build_image(
-    api: Api, request: Json, context: Path, dockerfile: Path, on_log: Callable[[str], object] | None
+    api: Api,
+    request: Json,
+    context: Path,
+    dockerfile: Path,
+    on_log: Callable[[str], object] | None,
+    own_key: str | None = None,
 ) -> ImageInfo:
     """Builds an image. If its host dies, another one goes on from the cached steps."""
     request = request | {"dockerfile": request.get("dockerfile") or read_text(dockerfile)}
@@ -31,7 +37,9 @@ async def build_image(
                 upload = api.open("PUT", "builds/context", params={"key": key}, content=content)
                 async with upload as response:
                     await read_result(response)
-                return await follow_build(api, request | {"context": key}, retry, on_log)
+                return await follow_build(
+                    api, request | {"context": key}, retry, on_log, Change(own_key, request)
+                )
 
 
 async def build_for_service(
@@ -48,10 +56,10 @@ async def build_for_service(
 
 
 async def follow_build(
-    api: Api, request: Json, retry: Retry, on_log: Callable[[str], object] | None
+    api: Api, request: Json, retry: Retry, on_log: Callable[[str], object] | None, change: Change
 ) -> ImageInfo:
     output = ""
-    async with api.open("POST", "builds", json=request) as response:
+    async with api.open("POST", "builds", json=request, change=change) as response:
         async for event in read_lines(response):
             match event:
                 case {"type": "done", "result": result}:

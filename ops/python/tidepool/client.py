@@ -13,13 +13,14 @@ from pathlib import Path
 from typing import Literal, Self
 from urllib.parse import quote
 
-from .api import Api, RoomWait, make_key
+from .api import Api, RoomWait, choose_key
 from .build_context import locate_dockerfile
 from .builds import build_for_service, build_image
+from .changes import Change
 from .commands import format_env
 from .egress import EgressPolicy, SecretInfo
 from .endpoints import find_endpoints
-from .errors import InvalidError, NotFoundError, TidepoolError
+from .errors import InvalidError, MaskedError, NotFoundError, TidepoolError
 from .forks import bind_key, make_name
 from .monitoring import Event, EventPage, Health, build_query, follow_log, parse_health, parse_page
 from .project_copies import build_group
@@ -69,6 +70,12 @@ class AsyncClient:
     `identity` is the directory of a client certificate, in its place. Default: TIDEPOOL_IDENTITY.
     A failed request is repeated on the next host for `retry_for` seconds. If all of `hosts` are
     down, the client goes on with other hosts of their cluster.
+
+    With `raise_on_mask`, each command's result and each read of a file raises `MaskedError` once
+    the sandbox is masked.
+
+    Every call that changes something takes a `key`. With your own key, the change happens once
+    even if your program starts again.
     """
 
     def __init__(
@@ -78,8 +85,9 @@ class AsyncClient:
         token: str | None = None,
         identity: str | Path | None = None,
         retry_for: float = RETRY_TIME_S,
+        raise_on_mask: bool = False,
     ) -> None:
-        self._api = Api(find_endpoints(hosts, identity, token), retry_for)
+        self._api = Api(find_endpoints(hosts, identity, token), retry_for, raise_on_mask)
         self._renewer = Renewer(self._api)
 
     def __getstate__(self) -> Api:
@@ -288,7 +296,9 @@ class AsyncClient:
         sandbox = AsyncSandbox(self._api, info, renewer=self._renewer)
         try:
             if cwd := request["cwd"]:
-                await sandbox.exec(["mkdir", "-p", cwd], cwd="/", user="0", key=request["key"])
+                # The caller needs the handle of a masked sandbox, to remove that sandbox.
+                with suppress(MaskedError):
+                    await sandbox.exec(["mkdir", "-p", cwd], cwd="/", user="0", key=request["key"])
         except BaseException as error:
             self._renewer.end(sandbox.id)
             if isinstance(error, TidepoolError) and not has_key:
@@ -378,6 +388,7 @@ class AsyncClient:
         memory_bytes: int | None = None,
         disk_bytes: int | None = None,
         on_log: Callable[[str], object] | None = None,
+        key: str | None = None,
     ) -> ImageInfo:
         """Builds a Dockerfile, by default that of the local directory `context`.
 
@@ -406,7 +417,7 @@ class AsyncClient:
             "disk_bytes": disk_bytes,
         }
         dockerfile = Path(dockerfile or locate_dockerfile(Path(context)))
-        return await build_image(self._api, request, Path(context), dockerfile, on_log)
+        return await build_image(self._api, request, Path(context), dockerfile, on_log, key)
 
     async def get(self, name: str) -> AsyncSandbox:
         """Finds a sandbox by its name or id. This client renews it only after its `renew`."""
@@ -415,26 +426,41 @@ class AsyncClient:
 
     async def list_sandboxes(self, *, labels: Mapping[str, str] | None = None) -> list[SandboxInfo]:
         """Lists the sandboxes of all hosts, or those that have all `labels`, oldest first."""
-        query = [("label", f"{key}={value}") for key, value in (labels or {}).items()]
+        return await self._list_sandboxes(labels or {})
+
+    async def _list_sandboxes(
+        self, labels: Mapping[str, str], key: str | None = None
+    ) -> list[SandboxInfo]:
+        query = [("label", f"{name}={value}") for name, value in labels.items()]
         route = "strict/sandboxes" if query else "sandboxes"
-        return [parse_sandbox(info) for info in await self._api.call("GET", route, params=query)]
+        listed = await self._api.call("GET", route, params=query, change=Change(key, sorted(query)))
+        return [parse_sandbox(info) for info in listed]
 
     async def remove_sandboxes(
-        self, *, labels: Mapping[str, str], keep_checkpoints: bool = False
+        self, *, labels: Mapping[str, str], keep_checkpoints: bool = False, key: str | None = None
     ) -> list[SandboxInfo]:
-        """Ends and deletes the sandboxes that have all `labels`. Returns them as they were."""
+        """Ends and deletes the sandboxes that have all `labels`. Returns them as they were.
+
+        A call with a used `key` removes only the sandboxes that the first call has found, and
+        returns only their ids and names.
+        """
         if not labels:
             raise InvalidError("give at least one label; without any, all sandboxes would match")
-        chosen = await self.list_sandboxes(labels=labels)
+        chosen = await self._list_sandboxes(labels, key)
         for info in chosen:
-            fields = {"id": info.id, "name": info.name}
-            sandbox = AsyncSandbox(self._api, fields, renewer=self._renewer)
-            await sandbox.remove(keep_checkpoints=keep_checkpoints)
+            self._renewer.end(info.id)
+            # A deletion cannot come twice.
+            change = Change(key if keep_checkpoints else None, ())
+            with suppress(NotFoundError):
+                url, query = f"sandboxes/{info.id}", {"forget": not keep_checkpoints}
+                await self._api.call("DELETE", url, params=query, change=change)
         return chosen
 
-    async def create_volume(self, name: str) -> AsyncVolume:
+    async def create_volume(self, name: str, *, key: str | None = None) -> AsyncVolume:
         """Creates an empty volume. A name that is taken raises `ConflictError`."""
-        info = await self._api.call("POST", locate_volume(name), json={"key": make_key()})
+        info = await self._api.call(
+            "POST", locate_volume(name), json={"key": choose_key(key)}, change=Change(key, ())
+        )
         return AsyncVolume(self._api, info["name"])
 
     async def get_volume(self, name: str) -> AsyncVolume:
@@ -444,17 +470,21 @@ class AsyncClient:
     async def list_volumes(self) -> list[VolumeInfo]:
         return [parse_volume(info) for info in await self._api.call("GET", "volumes")]
 
-    async def set_secret(self, name: str, value: str, *, hosts: list[str]) -> SecretInfo:
+    async def set_secret(
+        self, name: str, value: str, *, hosts: list[str], key: str | None = None
+    ) -> SecretInfo:
         """Stores or replaces a secret, which only `hosts` get, and no sandbox sees."""
         request = {"value": value, "hosts": hosts}
-        info = await self._api.call("POST", f"secrets/{quote(name, safe='')}", json=request)
+        info = await self._api.call(
+            "POST", f"secrets/{quote(name, safe='')}", json=request, change=Change(key, request)
+        )
         return parse_record(SecretInfo, info)
 
     async def list_secrets(self) -> list[SecretInfo]:
         return [parse_record(SecretInfo, info) for info in await self._api.call("GET", "secrets")]
 
-    async def remove_secret(self, name: str) -> None:
-        await self._api.call("DELETE", f"secrets/{quote(name, safe='')}")
+    async def remove_secret(self, name: str, *, key: str | None = None) -> None:
+        await self._api.call("DELETE", f"secrets/{quote(name, safe='')}", change=Change(key, ()))
 
     async def pull_image(
         self,
@@ -463,6 +493,7 @@ class AsyncClient:
         platform: str | None = None,
         if_missing: bool = False,
         login: tuple[str, str] | None = None,
+        key: str | None = None,
     ) -> ImageInfo:
         """Pulls an image from its registry; with `if_missing`, only if the cluster lacks the name.
 
@@ -470,7 +501,9 @@ class AsyncClient:
         """
         credentials = {"username": login[0], "password": login[1]} if login else None
         request = {"platform": platform, "if_missing": if_missing, "credentials": credentials}
-        info = await self._api.call("POST", f"{locate_image(name)}/pull", json=request)
+        info = await self._api.call(
+            "POST", f"{locate_image(name)}/pull", json=request, change=Change(key, platform or "")
+        )
         return parse_record(ImageInfo, info)
 
     async def import_image(
@@ -481,6 +514,7 @@ class AsyncClient:
         replace: bool = False,
         select: str | None = None,
         platform: str | None = None,
+        key: str | None = None,
     ) -> ImageInfo:
         """Imports a root, an OCI layout or the output of `docker save` from a path on the host.
 
@@ -493,7 +527,8 @@ class AsyncClient:
             "select": select,
             "platform": platform,
         }
-        return parse_record(ImageInfo, await self._api.call("POST", "images", json=request))
+        info = await self._api.call("POST", "images", json=request, change=Change(key, request))
+        return parse_record(ImageInfo, info)
 
     async def upload_image(
         self,
@@ -503,26 +538,32 @@ class AsyncClient:
         replace: bool = False,
         select: str | None = None,
         platform: str | None = None,
+        key: str | None = None,
     ) -> ImageInfo:
         """Like `import_image`, for a tar on this machine."""
         options = {"replace": replace, "select": select, "platform": platform}
-        query = {key: value for key, value in options.items() if value}
+        query = {option: value for option, value in options.items() if value}
+        change = Change(key, [query, Path(archive).stat().st_size])
         content = FileContent(Path(archive).resolve(strict=True))
-        info = await self._api.call("PUT", locate_image(name), params=query, content=content)
+        info = await self._api.call(
+            "PUT", locate_image(name), params=query, content=content, change=change
+        )
         return parse_record(ImageInfo, info)
 
     async def get_image(self, name: str) -> ImageInfo:
         """Finds an image. It never pulls one."""
         return parse_record(ImageInfo, await self._api.call("GET", locate_image(name)))
 
-    async def tag_image(self, image: str, name: str) -> ImageInfo:
+    async def tag_image(self, image: str, name: str, *, key: str | None = None) -> ImageInfo:
         """Gives an image a further name. If another image has that name, it moves."""
-        info = await self._api.call("POST", f"{locate_image(image)}/tag", json={"name": name})
+        info = await self._api.call(
+            "POST", f"{locate_image(image)}/tag", json={"name": name}, change=Change(key, name)
+        )
         return parse_record(ImageInfo, info)
 
-    async def remove_image(self, name: str) -> None:
+    async def remove_image(self, name: str, *, key: str | None = None) -> None:
         """Removes the name of an image. Sandboxes keep the image that they have."""
-        await self._api.call("DELETE", locate_image(name))
+        await self._api.call("DELETE", locate_image(name), change=Change(key, ()))
 
     async def list_images(self) -> list[ImageInfo]:
         """Lists the images."""

@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import hashlib
 import math
 from base64 import b64encode
 from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -12,9 +13,11 @@ from dataclasses import replace
 from typing import Any, TypedDict
 from urllib.parse import quote
 
-from .api import Api, Retry, choose_key, describe_cut_answer, read_lines
+from .api import Retry, choose_key, describe_cut_answer, read_lines, read_result
+from .changes import REPLAYED_HEADER, Change
 from .errors import InvalidError, NotFoundError
-from .incidents import SeenIncidents
+from .handles import SandboxApi
+from .incidents import UNDONE_RUN, Incident, merge_incidents
 from .output import ExecProgress, collect_result
 from .records import ExecEvent, ExecResult, Exit, Json, Started
 
@@ -69,12 +72,13 @@ class AsyncCommand:
 
     def __init__(
         self,
-        api: Api,
+        api: SandboxApi,
         sandbox_id: str,
         request: Json,
         stdin_bytes: int = 0,
-        seen: SeenIncidents | None = None,
+        change: Change | None = None,
     ) -> None:
+        """`change` is None for a command that another handle has started."""
         self.key: str = request["key"]
         self.argv: list[str] = request["argv"]
         self._api = api
@@ -82,11 +86,11 @@ class AsyncCommand:
         self._request = request
         self._stdin_bytes = stdin_bytes
         self._stdin_lock = asyncio.Lock()
-        self._seen = seen or SeenIncidents(sandbox_id)
+        self._change = change
         self._is_saved = False
 
     def __reduce__(self) -> tuple[object, ...]:
-        arguments = (self._api, self._sandbox_id, self._request, self._stdin_bytes)
+        arguments = (self._api, self._sandbox_id, self._request, self._stdin_bytes, self._change)
         return AsyncCommand, arguments, {"_is_saved": self._is_saved}
 
     async def stream(self) -> AsyncGenerator[ExecEvent, None]:
@@ -97,17 +101,43 @@ class AsyncCommand:
         path = f"{prefix}sandboxes/{self._sandbox_id}/exec"
         progress = ExecProgress(is_saved=self._is_saved and not self._request.get("resume"))
         retry, event = Retry(self._api, self._sandbox_id), None
+        own: tuple[Incident, ...] = ()
         while not isinstance(event, Exit):
             async with retry, self._api.open("POST", path, json=self._request) as response:
                 async for line in read_lines(response):
                     for event in progress.take_new(line):
                         self._is_saved = self._request.get("background", False)
-                        if isinstance(event, Exit):
-                            self._seen.add(event.incidents)
+                        if isinstance(event, Started):
+                            own += await self._note_start(event)
+                        elif isinstance(event, Exit):
+                            event = await self._note_exit(event, own)
                         yield event
                     retry.note_progress()
                 if not isinstance(event, Exit):
                     raise describe_cut_answer("the answer ended before the command")
+
+    async def _note_start(self, started: Started) -> tuple[Incident, ...]:
+        if self._change and self._change.key:
+            is_replay = started.replayed or started.resumed
+            return await self._api.note_key(self._change.key, is_replay=is_replay)
+        if self._change and not self._change.is_harmless:
+            self._api.seen.note_change_without_key()
+        return ()
+
+    async def _note_exit(self, end: Exit, own: tuple[Incident, ...]) -> Exit:
+        """`own` has the incidents that this client has found at the start."""
+        is_clean = end.turn and end.turn.verdict == "clean" and not end.turn.checkpoint_follows
+        if self._change and not self._change.key and not is_clean:
+            self._api.seen.note_change_without_key()
+        incidents, mask = merge_incidents(end.incidents, own), merge_incidents(own, end.mask)
+        self._api.seen.add([*mask, *incidents])
+        for one in incidents:
+            is_new = one.masked and all(known.kind != one.kind for known in mask)
+            if is_new and one.kind == "second_run" and one != UNDONE_RUN:
+                await self._api.add_to_mask(one)
+                mask += (one,)
+        self._api.raise_if_masked()
+        return replace(end, incidents=incidents, mask=mask, masked=end.masked or bool(own))
 
     async def wait(self, *, max_output: int | None = None) -> ExecResult:
         """Waits for the command's end."""
@@ -120,50 +150,65 @@ class AsyncCommand:
             )
         return result
 
-    async def send(self, data: str | bytes, *, close: bool = False) -> None:
+    async def send(self, data: str | bytes, *, close: bool = False, key: str | None = None) -> None:
         """Writes to stdin, and takes a checkpoint. A command that has ended drops the input."""
         data = data.encode() if isinstance(data, str) else data
+        # A handle that has started the command repeats its offsets, so no input arrives twice.
+        is_own = self._change is not None
+        if key and not is_own and len(data) > INPUT_PIECE_BYTES:
+            raise InvalidError("with a key, a command of `list_commands` takes 1 MiB at a time")
+        arguments = [hashlib.sha256(data).hexdigest(), close] if key else []
+        change = Change(key, arguments, is_harmless=is_own)
         async with self._stdin_lock:
+            is_new = True
             with suppress(NotFoundError):
-                await self._deliver_input(data, close)
-            self._stdin_bytes += len(data)
+                is_new = await self._deliver_input(data, close, change)
+            if is_new or is_own:
+                self._stdin_bytes += len(data)
 
-    async def kill(self, signal: int = 9) -> None:
+    async def kill(self, signal: int = 9, *, key: str | None = None) -> None:
         """Sends a signal, unless the command has ended."""
         with suppress(NotFoundError):
-            await self._post("signal", signal=signal)
+            await self._post("signal", Change(key, signal), signal=signal)
 
-    async def _deliver_input(self, data: bytes, close: bool) -> None:
+    async def _deliver_input(self, data: bytes, close: bool, change: Change) -> bool:
+        """Returns false after a replay."""
         for _ in range(MAX_INPUT_RESENDS):
             # A restore loses the pieces since the last checkpoint. The next offset is then invalid.
             with suppress(InvalidError):
-                return await self._send_pieces(data, close)
-        await self._send_pieces(data, close)
+                return await self._send_pieces(data, close, change)
+        return await self._send_pieces(data, close, change)
 
-    async def _send_pieces(self, data: bytes, close: bool) -> None:
+    async def _send_pieces(self, data: bytes, close: bool, change: Change) -> bool:
         for start in range(0, len(data) or 1, INPUT_PIECE_BYTES):
             end = start + INPUT_PIECE_BYTES
             is_last = end >= len(data)
-            await self._post(
+            is_new = await self._post(
                 "input",
+                change if is_last else None,
                 offset=self._stdin_bytes + start,
                 data=b64encode(data[start:end]).decode(),
                 close=close and is_last,
                 checkpoint=is_last,
             )
+        return is_new
 
-    async def _post(self, action: str, **body: object) -> None:
+    async def _post(self, action: str, change: Change | None, **body: object) -> bool:
         path = f"sandboxes/{self._sandbox_id}/execs/{quote(self.key, safe='')}/{action}"
-        await self._api.call("POST", path, json=body, needs=self._sandbox_id)
+        retry = Retry(self._api, self._sandbox_id)
+        while True:
+            async with retry, self._api.open("POST", path, change=change, json=body) as response:
+                await read_result(response)
+                return bool(response.headers.get(REPLAYED_HEADER) != "true")
 
 
 async def stream_with_input(
-    api: Api, sandbox_id: str, request: Json, data: str | bytes, seen: SeenIncidents
+    api: SandboxApi, sandbox_id: str, request: Json, data: str | bytes, change: Change
 ) -> AsyncGenerator[ExecEvent, None]:
     """Sends the input while it reads the output, and again if the command starts anew."""
     request = request | {"background": True, "stdin": True}
     tasks: set[asyncio.Future[Any]] = set()
-    async with aclosing(AsyncCommand(api, sandbox_id, request, seen=seen).stream()) as events:
+    async with aclosing(AsyncCommand(api, sandbox_id, request, 0, change).stream()) as events:
         try:
             while True:
                 tasks.add(reading := asyncio.ensure_future(anext(events, None)))
@@ -173,8 +218,8 @@ async def stream_with_input(
                 if (event := reading.result()) is None:
                     return
                 if isinstance(event, Started) and event.pid and not event.output_changed:
-                    sending = AsyncCommand(api, sandbox_id, request).send(data, close=True)
-                    tasks.add(asyncio.create_task(sending))
+                    sender = AsyncCommand(api, sandbox_id, request, 0, change)
+                    tasks.add(asyncio.create_task(sender.send(data, close=True)))
                 yield event
         finally:
             for task in tasks:

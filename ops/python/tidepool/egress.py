@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal, TypedDict, Unpack, cast
 
-from .api import Api, Retry, make_key, read_result
+from .api import Api, Retry, choose_key, read_result
+from .changes import Change
 from .errors import NotFoundError
 from .records import Json, parse_record, parse_writes
 from .records import Resolution as Resolution
@@ -63,59 +64,79 @@ class AsyncEgress:
     async def get_policy(self) -> EgressPolicy:
         return cast(EgressPolicy, await self._api.call("GET", f"{self._url}/egress"))
 
-    async def update_policy(self, **changes: Unpack[EgressPolicy]) -> None:
+    async def update_policy(
+        self, *, key: str | None = None, **changes: Unpack[EgressPolicy]
+    ) -> None:
         """Replaces the named rules in one step, and closes the connections that they forbid."""
         try:
-            await self._change({"set": changes})
+            await self._change({"set": changes}, key)
         except NotFoundError:
             # A host of release 0.4 can only replace all rules.
             policy = await self.get_policy() | changes
-            await self._api.call("POST", f"{self._url}/egress", json=policy)
+            await self._api.call(
+                "POST", f"{self._url}/egress", json=policy, change=Change(key, changes)
+            )
 
-    async def allow(self, *destinations: str) -> EgressPolicy:
+    async def allow(self, *destinations: str, key: str | None = None) -> EgressPolicy:
         """Allows further destinations, and loses no parallel change. It needs release 0.5."""
-        return await self._change({"allow": destinations})
+        return await self._change({"allow": destinations}, key)
 
-    async def revoke(self, *destinations: str) -> EgressPolicy:
+    async def revoke(self, *destinations: str, key: str | None = None) -> EgressPolicy:
         """Takes back destinations in any spelling. A missing one raises `InvalidError`."""
-        return await self._change({"revoke": destinations})
+        return await self._change({"revoke": destinations}, key)
 
-    async def _change(self, change: Json) -> EgressPolicy:
-        retry, url = Retry(self._api, ""), f"{self._url}/egress/changes"
+    async def _change(self, body: Json, key: str | None) -> EgressPolicy:
+        retry, url, change = Retry(self._api, ""), f"{self._url}/egress/changes", Change(key, body)
         while True:
-            async with retry, self._api.open("POST", url, json=change) as response:
+            async with retry, self._api.open("POST", url, json=body, change=change) as response:
                 return cast(EgressPolicy, await read_result(response))
             # The failed try may have taken effect.
-            change = change | {"missing_ok": True}
+            body = body | {"missing_ok": True}
 
     async def list_writes(self) -> list[WriteInfo]:
         return parse_writes(await self._api.call("GET", f"{self._url}/writes"))
 
     async def resolve_writes(
-        self, resolution: Resolution, numbers: Sequence[int] | None = None
+        self,
+        resolution: Resolution,
+        numbers: Sequence[int] | None = None,
+        *,
+        key: str | None = None,
     ) -> list[WriteInfo]:
         """Decides about writes that block others; by default the waiting, unknown and unseen."""
         if numbers is not None and not numbers:
             return []
         request = {"resolution": resolution, "numbers": list(numbers or ())}
         url = f"{self._url}/writes/resolve"
-        return parse_writes(await self._api.call("POST", url, json=request, needs=self._id))
+        return parse_writes(
+            await self._api.call(
+                "POST", url, json=request, change=Change(key, request), needs=self._id
+            )
+        )
 
-    async def begin(self, writes: TransactionWrites = "allow") -> TransactionInfo:
+    async def begin(
+        self, writes: TransactionWrites = "allow", *, key: str | None = None
+    ) -> TransactionInfo:
         """Begins a transaction at a new checkpoint."""
-        return await self._advance("", json={"writes": writes, "key": make_key()})
+        return await self._advance(
+            "", Change(key, writes), {"writes": writes, "key": choose_key(key)}
+        )
 
-    async def commit(self) -> TransactionInfo:
+    async def commit(self, *, key: str | None = None) -> TransactionInfo:
         """Sends the deferred writes in order. One that fails raises `ConflictError`."""
-        return await self._advance("/commit")
+        return await self._advance("/commit", Change(key, ()))
 
-    async def abort(self) -> TransactionInfo:
+    async def abort(self, *, key: str | None = None) -> TransactionInfo:
         """Takes the sandbox back to the start of its transaction, and drops deferred writes."""
-        return await self._advance("/abort")
+        return await self._advance("/abort", Change(key, ()))
 
     async def get_transaction(self) -> TransactionInfo:
         return parse_transaction(await self._api.call("GET", f"{self._url}/transaction"))
 
-    async def _advance(self, step: str, json: Json | None = None) -> TransactionInfo:
+    async def _advance(
+        self, step: str, change: Change, json: Json | None = None
+    ) -> TransactionInfo:
         url = f"{self._url}/transaction{step}"
-        return parse_transaction(await self._api.call("POST", url, json=json, needs=self._id))
+        return parse_transaction(
+            await self._api.call("POST", url, json=json, change=change, needs=self._id)
+        )

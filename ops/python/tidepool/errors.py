@@ -5,6 +5,7 @@ The client raises them, and programs import them from `tidepool`.
 
 import errno
 
+from .incidents import Incident
 from .records import ExecResult, Json
 
 
@@ -55,6 +56,18 @@ class CommandError(TidepoolError):
 
     def __str__(self) -> str:
         return f"the command ended with status {self.result.code}: {self.result.error_text[-2000:]}"
+
+
+class MaskedError(TidepoolError):
+    """A machine may have changed the sandbox's results. Only `raise_on_mask` raises this."""
+
+    def __init__(self, sandbox: str, incidents: tuple[Incident, ...]) -> None:
+        super().__init__(sandbox, incidents)
+        self.incidents = incidents
+
+    def __str__(self) -> str:
+        reasons = "; ".join(incident.message for incident in self.incidents)
+        return f"the results of sandbox {self.args[0]} are masked: {reasons}"
 
 
 ERRORS_BY_KIND = {

@@ -12,9 +12,11 @@ from contextlib import aclosing, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import IO, Any
 
-from .api import Api, Retry, make_key, read_lines, read_result
+from .api import Api, Retry, choose_key, make_key, read_lines, read_result
 from .archives import pack_directory, unpack_directory
+from .changes import Change
 from .errors import TidepoolError, UnavailableError, check_size
+from .handles import SandboxApi
 from .records import FileEvent, FileInfo, Json, parse_record
 
 CHUNK_BYTES = 1 << 20
@@ -23,10 +25,13 @@ MAX_BROKEN_DOWNLOADS = 5
 
 
 class AsyncFiles:
-    """A path is absolute, or starts at the working directory. Every change is a committed turn."""
+    """A path is absolute, or starts at the working directory. Every change is a committed turn.
+
+    With your own `key`, a change happens once even if your program starts again.
+    """
 
     def __init__(
-        self, api: Api, sandbox_id: str, user: str | None = None, service: str | None = None
+        self, api: SandboxApi, sandbox_id: str, user: str | None = None, service: str | None = None
     ) -> None:
         self._api = api
         self._sandbox_id = sandbox_id
@@ -48,16 +53,18 @@ class AsyncFiles:
         await self._receive_content(content, max_bytes, path=path)
         return content.getvalue()
 
-    async def write(self, path: str, data: str | bytes, *, mode: int | None = None) -> FileInfo:
+    async def write(
+        self, path: str, data: str | bytes, *, mode: int | None = None, key: str | None = None
+    ) -> FileInfo:
         """Writes a file, and makes its parent directories."""
         content = io.BytesIO(data.encode() if isinstance(data, str) else data)
-        return await self._send_content(content, path=path, mode=mode)
+        return await self._send_content(content, key, path=path, mode=mode)
 
-    async def upload(self, source: str | Path, path: str) -> FileInfo:
+    async def upload(self, source: str | Path, path: str, *, key: str | None = None) -> FileInfo:
         """Streams a local file into the sandbox, with its permission bits."""
         mode = Path(source).stat().st_mode & 0o777
         with open(source, "rb") as content:
-            return await self._send_content(content, path=path, mode=mode)
+            return await self._send_content(content, key, path=path, mode=mode)
 
     async def download(
         self, path: str, target: str | Path, *, max_bytes: int | None = None
@@ -66,11 +73,13 @@ class AsyncFiles:
         with replace_file(Path(target)) as content:
             await self._receive_content(content, max_bytes, path=path)
 
-    async def upload_dir(self, source: str | Path, path: str) -> FileInfo:
+    async def upload_dir(
+        self, source: str | Path, path: str, *, key: str | None = None
+    ) -> FileInfo:
         """Copies the entries of a local directory into `path`."""
         with tempfile.TemporaryFile() as archive:
             await asyncio.to_thread(pack_directory, Path(source), archive)
-            return await self._send_content(archive, path=path, archive=True)
+            return await self._send_content(archive, key, path=path, archive=True)
 
     async def download_dir(
         self, path: str, target: str | Path, *, max_bytes: int | None = None
@@ -89,17 +98,17 @@ class AsyncFiles:
         entries = await self._get("list", path=path, depth=depth)
         return [parse_record(FileInfo, entry) for entry in entries]
 
-    async def make_dir(self, path: str) -> FileInfo:
+    async def make_dir(self, path: str, *, key: str | None = None) -> FileInfo:
         """Makes a directory and its parents. Fails if the path exists."""
-        return parse_record(FileInfo, await self._change(op="make_dir", path=path))
+        return parse_record(FileInfo, await self._change(key, op="make_dir", path=path))
 
-    async def move(self, path: str, to: str) -> FileInfo:
+    async def move(self, path: str, to: str, *, key: str | None = None) -> FileInfo:
         """Renames a file or directory. Replaces a file at `to`."""
-        return parse_record(FileInfo, await self._change(op="move", path=path, to=to))
+        return parse_record(FileInfo, await self._change(key, op="move", path=path, to=to))
 
-    async def remove(self, path: str) -> None:
+    async def remove(self, path: str, *, key: str | None = None) -> None:
         """Removes a file, or a directory with its entries. The path may be absent."""
-        await self._change(op="remove", path=path)
+        await self._change(key, op="remove", path=path)
 
     @asynccontextmanager
     async def watch(
@@ -128,19 +137,22 @@ class AsyncFiles:
     async def _receive_content(self, file: IO[bytes], max_bytes: int | None, **query: Any) -> None:
         url, params = f"{self._url}/content", self._add_defaults(query)
         await receive_content(self._api, url, params, file, max_bytes, needs=self._sandbox_id)
+        self._api.raise_if_masked()
 
-    async def _send_content(self, file: IO[bytes], **query: Any) -> FileInfo:
-        url, params = f"{self._url}/content", self._add_defaults(query | {"key": make_key()})
-        info = await send_content(self._api, url, params, file, needs=self._sandbox_id)
+    async def _send_content(self, file: IO[bytes], key: str | None, **query: Any) -> FileInfo:
+        url, params = f"{self._url}/content", self._add_defaults(query | {"key": choose_key(key)})
+        info = await send_content(self._api, url, params, file, Change(key), needs=self._sandbox_id)
         return parse_record(FileInfo, info)
 
     async def _get(self, action: str, **query: Any) -> Any:
         url, params = f"{self._url}/{action}", self._add_defaults(query)
         return await self._api.call("GET", url, params=params, needs=self._sandbox_id)
 
-    async def _change(self, **change: str) -> Any:
-        body = self._add_defaults(change | {"key": make_key()})
-        return await self._api.call("POST", self._url, json=body, needs=self._sandbox_id)
+    async def _change(self, key: str | None, **fields: str) -> Any:
+        body, change = self._add_defaults(fields | {"key": choose_key(key)}), Change(key)
+        return await self._api.call(
+            "POST", self._url, json=body, change=change, needs=self._sandbox_id
+        )
 
     def _add_defaults(self, fields: Json) -> Json:
         fields = fields | {"user": self._user, "service": self._service}
@@ -180,7 +192,7 @@ async def receive_content(
 
 
 async def send_content(
-    api: Api, url: str, params: Json, file: IO[bytes], *, needs: str = ""
+    api: Api, url: str, params: Json, file: IO[bytes], change: Change, *, needs: str = ""
 ) -> Any:
     retry = Retry(api, needs)
     file.seek(0)
@@ -188,7 +200,8 @@ async def send_content(
     while True:
         # The host writes a small file faster if it knows the length.
         content = start if len(start) < CHUNK_BYTES else read_chunks(file)
-        async with retry, api.open("PUT", url, params=params, content=content) as response:
+        request = api.open("PUT", url, params=params, content=content, change=change)
+        async with retry, request as response:
             return await read_result(response)
 
 

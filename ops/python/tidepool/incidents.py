@@ -1,6 +1,6 @@
 """Incidents: what the machine did to a sandbox. Each result lists them, and a handle sums them up.
 
-`records.py`, `output.py` and `sandbox.py` use this module.
+`records.py`, `output.py` and `handles.py` use this module.
 """
 
 import logging
@@ -12,19 +12,18 @@ from typing import Any
 @dataclass(frozen=True)
 class Incident:
     kind: str
-    """`processes_lost`, `host_memory_kill`, `host_freeze`, `failover`, `second_run`, `clock_jump`
-    or `replay`. Later releases may add kinds."""
+    """Such as `processes_lost`, `host_freeze` or `failover`. Later releases may add kinds."""
     masked: bool
     """It may have changed a result."""
     message: str
     duration_ms: int | None = None
 
 
-def parse_incidents(fields: Mapping[str, Any]) -> tuple[Incident, ...]:
-    """Reads the incidents of a turn or a restore."""
+def parse_incidents(fields: Mapping[str, Any], name: str = "incidents") -> tuple[Incident, ...]:
+    """Reads the incidents of a turn or a restore, or a mask."""
     return tuple(
         Incident(one["kind"], one["masked"], one["message"], one.get("duration_ms"))
-        for one in fields.get("incidents", ())
+        for one in fields.get(name, ())
     )
 
 
@@ -46,26 +45,41 @@ def describe_second_run(*, has_changed: bool) -> Incident:
 UNDONE_RUN = Incident(
     "second_run", True, "the first run of the command was undone, and it ran again"
 )
+REPLAY_AFTER_CHANGE = Incident(
+    "replay", True, "a used key has replayed its result after a new change without a key"
+)
 
 
 class SeenIncidents:
-    """The incidents in all results that one handle of a sandbox has got."""
+    """The incidents in all results that one handle of a sandbox has got, and the handle's keys."""
 
-    def __init__(self, sandbox: str) -> None:
-        self._sandbox = sandbox
+    def __init__(self, name: str) -> None:
+        self.name = name
         self.all: tuple[Incident, ...] = ()
-        self._rollback_keys: set[str] = set()
+        self._keys: set[str] = set()
+        self._has_changed_without_key = False
+
+    @property
+    def is_masked(self) -> bool:
+        return any(incident.masked for incident in self.all)
+
+    def note_change_without_key(self) -> None:
+        self._has_changed_without_key = True
+
+    def use_key(self, key: str) -> bool:
+        """Returns whether this is the key's first use, and follows a change without a key."""
+        is_first = key not in self._keys
+        self._keys.add(key)
+        return is_first and self._has_changed_without_key
 
     def begin_anew(self, rollback_key: str | None) -> None:
         """Forgets the incidents after a rollback. With a used key, that has done nothing."""
-        if rollback_key not in self._rollback_keys:
+        if rollback_key not in self._keys:
             self.all = ()
-        if rollback_key:
-            self._rollback_keys.add(rollback_key)
 
     def add(self, incidents: Iterable[Incident]) -> None:
         for incident in incidents:
-            if incident.masked and incident not in self.all:
+            if incident.masked and not any(o.masked and o.kind == incident.kind for o in self.all):
                 message = "the results of sandbox %s are masked: %s"
-                logging.getLogger("tidepool").warning(message, self._sandbox, incident.message)
+                logging.getLogger("tidepool").warning(message, self.name, incident.message)
             self.all = merge_incidents(self.all, [incident])

@@ -36,6 +36,8 @@ class ExecProgress:
         self._streams: dict[Stream, StreamProgress] = {}
         # Voided output that the new run has not repeated yet. It only decides `_has_changed`.
         self._voided: dict[Stream, StreamProgress] = {}
+        # The parts of the present answer while it repeats output, each with its end.
+        self._order: list[tuple[Stream, int]] = []
         self._has_changed = False
         self._is_replay = False
         self._has_run_again = False
@@ -58,7 +60,7 @@ class ExecProgress:
 
     def _take_start(self, line: Json) -> list[ExecEvent]:
         self._pid = line.get("pid")
-        self._is_replay = line.get("replayed", False)
+        self._is_replay, self._order = line.get("replayed", False), []
         for progress in [*self._streams.values(), *self._voided.values()]:
             progress.rewind()
         if line.get("resumed") and self._streams:
@@ -79,9 +81,13 @@ class ExecProgress:
     def _take_output(self, stream: Stream, line: Json) -> list[ExecEvent]:
         progress = self._streams[stream]
         offset, data = line.get("offset", progress.position), b64decode(line["data"])
+        if self._order and self._order[-1][0] == stream:
+            self._order.pop()
+        self._order.append((stream, offset + len(data)))
         if (new := progress.take(offset, data)) is None:
             return self._restart_output()
         if not self._is_behind():
+            self._order.clear()
             for progress in self._streams.values():
                 progress.drop_held()
         if old := self._voided.get(stream):
@@ -93,8 +99,14 @@ class ExecProgress:
 
     def _restart_output(self) -> list[ExecEvent]:
         self._has_changed = True
-        held = [Output(stream, progress.restart()) for stream, progress in self._streams.items()]
-        return [Started(self._pid, output_changed=True), *(piece for piece in held if piece.data)]
+        held = {stream: progress.restart() for stream, progress in self._streams.items()}
+        events: list[ExecEvent] = [Started(self._pid, output_changed=True)]
+        for stream, end in self._order:
+            rest = held[stream]
+            if (length := end - rest.offset) > 0:
+                events.append(Output(stream, bytes(rest.data[:length])))
+                rest.drop_front(length)
+        return events
 
     def _parse_exit(self, line: Json) -> Exit:
         turn = line["turn"]
@@ -116,6 +128,7 @@ class ExecProgress:
             replayed=self._is_replay,
             turn=parse_record(TurnInfo, turn),
             incidents=incidents,
+            mask=parse_incidents(turn, "mask"),
             masked=any(incident.masked for incident in incidents),
         )
 

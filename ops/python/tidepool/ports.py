@@ -9,10 +9,11 @@ from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, closing
 from urllib.parse import quote
 
-from .api import Api, Retry
+from .api import Retry
 from .connections import Connection, open_connection
 from .endpoints import SERVER_NAME, Endpoint
 from .errors import TidepoolError, UnavailableError
+from .handles import SandboxApi
 
 log = logging.getLogger("tidepool")
 
@@ -20,7 +21,9 @@ log = logging.getLogger("tidepool")
 class PortForwarder:
     """Opens a tunnel for each local connection, so new ones follow the sandbox to its next host."""
 
-    def __init__(self, api: Api, sandbox_id: str, port: int, service: str | None = None) -> None:
+    def __init__(
+        self, api: SandboxApi, sandbox_id: str, port: int, service: str | None = None
+    ) -> None:
         self._api = api
         self._sandbox_id = sandbox_id
         self._port = port
@@ -64,15 +67,19 @@ class PortForwarder:
             async with retry:
                 try:
                     endpoint = self._api.endpoints[0]
-                    return await self._api.watchdog.wait(endpoint, request_upgrade(endpoint, path))
+                    upgrade = request_upgrade(endpoint, path, self._api.list_headers())
+                    return await self._api.watchdog.wait(endpoint, upgrade)
                 except OSError as error:
                     raise UnavailableError(repr(error)) from error
 
 
-async def request_upgrade(endpoint: Endpoint, path: str) -> tuple[Connection, bytes]:
+async def request_upgrade(
+    endpoint: Endpoint, path: str, further: dict[str, str]
+) -> tuple[Connection, bytes]:
     """Returns the upgraded connection, and the bytes that came with the answer."""
     headers = f"Host: {SERVER_NAME}\r\nConnection: upgrade\r\nUpgrade: tcp\r\n"
-    headers += "".join(f"{name}: {value}\r\n" for name, value in endpoint.headers.items())
+    named = [*endpoint.headers.items(), *further.items()]
+    headers += "".join(f"{name}: {value}\r\n" for name, value in named)
     with ExitStack() as on_failure:
         connection = on_failure.enter_context(closing(await open_connection(endpoint)))
         await connection.write(f"GET {path} HTTP/1.1\r\n{headers}\r\n".encode())

@@ -161,6 +161,11 @@ class SandboxInfo:
     activity: Json | None = detail(None)
     main_command: Json | None = detail(None)
     """The key and the exit code of the command of `tidepool run -d`."""
+    mask: tuple[Incident, ...] | None = detail(None)
+    """The incidents that mask its state. None if that is unknown: in a listing for a dead sandbox,
+    and from hosts before 0.7."""
+    owner: str | None = detail(None)
+    """It changes with each `take_over`."""
 
     @property
     def is_asleep(self) -> bool:
@@ -178,6 +183,7 @@ def parse_sandbox(fields: Json) -> SandboxInfo:
     volumes = tuple(parse_record(AttachedVolume, volume) for volume in fields.get("volumes", ()))
     parsed = {"lifetime": lifetime and parse_record(Lifetime, lifetime), "volumes": volumes}
     parsed["waiting_writes"] = tuple(parse_writes(fields.get("waiting_writes", [])))
+    parsed["mask"] = parse_incidents(fields, "mask") if "mask" in fields else None
     return parse_record(SandboxInfo, freeze_lists(fields) | parsed)
 
 
@@ -320,6 +326,8 @@ class Exit:
     """The incidents of this command, and those of the sandbox since the last result."""
     masked: bool = field(default=False, kw_only=True, compare=False)
     """An incident may have changed the result. A trainer leaves such an episode out."""
+    mask: tuple[Incident, ...] = field(default=(), kw_only=True, compare=False)
+    """The incidents that mask the sandbox's state, also those that earlier results have told."""
 
 
 ExecEvent = Started | Output | Exit

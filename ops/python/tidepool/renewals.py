@@ -8,6 +8,7 @@ import logging
 from typing import Any
 
 from .api import Api
+from .changes import Change
 from .errors import ConflictError, DeniedError, NotFoundError, TidepoolError
 from .records import Json
 
@@ -52,12 +53,16 @@ class Renewer:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def renew(self, sandbox_id: str, change: Json) -> Any:
+    async def renew(
+        self, sandbox_id: str, fields: Json, handle: Api | None = None, key: str | None = None
+    ) -> Any:
         """Renews a sandbox once, at a host that knows how. Returns its lifetime, or None."""
-        url = f"sandboxes/{sandbox_id}"
+        url, api = f"sandboxes/{sandbox_id}", handle or self._api
+        change = Change(key, fields, is_harmless=True)
         for _ in range(len(self._api.endpoints)):
             try:
-                return (await self._api.call("POST", f"{url}/renew", json=change)).get("lifetime")
+                renewal = await api.call("POST", f"{url}/renew", json=fields, change=change)
+                return renewal.get("lifetime")
             except NotFoundError:
                 asked = self._api.endpoints[0]
                 # This raises if the sandbox is gone. Otherwise the host lacks the route.

@@ -113,9 +113,9 @@ class StreamProgress:
         self._known.push(new)
         return new
 
-    def restart(self) -> bytes:
+    def restart(self) -> Excerpt:
         """Forgets the earlier answers, and returns the output of the present answer."""
         held, self._held = self._held or Excerpt(), None
         self._known, self.has_gap = KnownOutput(held.offset), held.offset > 0
-        self._known.push(data := bytes(held.data))
-        return data
+        self._known.push(bytes(held.data))
+        return held

@@ -11,13 +11,15 @@ from contextlib import AbstractAsyncContextManager, aclosing, suppress
 from typing import Any, Literal, Self, Unpack
 from urllib.parse import quote
 
-from .api import Api, RoomWait, choose_key
+from .api import Api, RoomWait, choose_key, make_key
+from .changes import Change
 from .commands import AsyncCommand, ExecOptions, build_request, stream_with_input
 from .egress import AsyncEgress, EgressPolicy, WriteInfo, WriteMode
 from .errors import CommandError, ConflictError, DeadSandboxError, InvalidError, NotFoundError
 from .files import AsyncFiles
 from .forks import bind_key, make_forks, make_name, post_demanding, remove_forks
-from .incidents import Incident, SeenIncidents
+from .handles import NO_OWNER, SandboxApi
+from .incidents import Incident
 from .logs import Log, LogEntry, LogOptions, fetch_page, follow_pages, parse_log
 from .output import collect_result
 from .patches import Patch, parse_patch
@@ -39,7 +41,10 @@ from .renewals import Renewer
 
 
 class AsyncSandbox:
-    """A sandbox on any host. The end of a `with` block removes it."""
+    """A sandbox on any host. The end of a `with` block removes it.
+
+    With your own `key`, a change happens once even if your program starts again.
+    """
 
     def __init__(self, api: Api, info: Json, *, renewer: Renewer | None = None) -> None:
         self._renewer = renewer or Renewer(api)
@@ -47,10 +52,11 @@ class AsyncSandbox:
         self._entered_in: int | None = None
         self.id: str = info["id"]
         self.name: str = info["name"]
-        self.files = AsyncFiles(api, self.id)
-        self.egress = AsyncEgress(api, self.id)
-        self._seen = SeenIncidents(self.name)
-        self._api = api
+        self._api = SandboxApi(api, self.id)
+        self._api.owner, self._api.seen.name = info.get("owner", NO_OWNER), self.name
+        self._api.note_description(info)
+        self.files = AsyncFiles(self._api, self.id)
+        self.egress = AsyncEgress(self._api, self.id)
         self._url = f"sandboxes/{self.id}"
 
     def __repr__(self) -> str:
@@ -63,7 +69,11 @@ class AsyncSandbox:
     async def __aexit__(self, *_: object) -> None:
         # A forked child that ends also leaves the blocks of its parent.
         if self._entered_in in (None, os.getpid()):
-            await self.remove()
+            try:
+                await self.remove()
+            except ConflictError as error:
+                if error.reason != "taken_over":
+                    raise
 
     @property
     def contents_verified(self) -> bool:
@@ -77,17 +87,30 @@ class AsyncSandbox:
 
     @property
     def incidents(self) -> tuple[Incident, ...]:
-        """The incidents in all results of this object, since its last rollback."""
-        return self._seen.all
+        """The sandbox's mask, and the incidents in this object's results since its rollback."""
+        return self._api.seen.all
 
     @property
     def masked(self) -> bool:
-        """Whether one of `incidents` may have changed a result. A trainer drops such an episode."""
-        return any(incident.masked for incident in self.incidents)
+        """Whether a machine may have changed its results. A trainer drops such an episode."""
+        return self._api.seen.is_masked
 
     async def describe(self) -> SandboxInfo:
         """Fetches the present state."""
-        return parse_sandbox(await self._api.call("GET", self._url))
+        info = await self._api.call("GET", self._url)
+        self._api.note_description(info)
+        return parse_sandbox(info)
+
+    async def take_over(self) -> None:
+        """Shuts out all earlier handles of the sandbox, such as those of a trainer that hangs.
+
+        Their later calls raise `ConflictError` with the reason `taken_over`, and their running
+        commands go on. Pickles of this handle, and handles that `get` makes from now on, work.
+        """
+        owner = make_key()
+        info = await self._api.base.call("POST", f"{self._url}/take-over", json={"owner": owner})
+        self._api.owner = owner
+        self._api.note_description(info)
 
     async def exec(
         self,
@@ -116,16 +139,18 @@ class AsyncSandbox:
     ) -> AsyncGenerator[ExecEvent, None]:
         """Runs a command. Yields `Started`, any number of `Output`, and `Exit`."""
         request = build_request(command, options)
+        # Its turn tells whether it has changed anything.
+        change = Change(options.get("key"), is_harmless=True)
         if input:
-            return stream_with_input(self._api, self.id, request, input, self._seen)
-        return AsyncCommand(self._api, self.id, request, seen=self._seen).stream()
+            return stream_with_input(self._api, self.id, request, input, change)
+        return AsyncCommand(self._api, self.id, request, 0, change).stream()
 
     async def start(
         self, command: str | Sequence[str], *, stdin: bool = False, **options: Unpack[ExecOptions]
     ) -> AsyncCommand:
         """Starts a command in the background, and returns once a checkpoint holds it."""
         request = build_request(command, options) | {"background": True, "stdin": stdin}
-        started = AsyncCommand(self._api, self.id, request, seen=self._seen)
+        started = AsyncCommand(self._api, self.id, request, 0, Change(options.get("key")))
         async with aclosing(started.stream()) as events:
             await anext(events)
         return started
@@ -134,8 +159,7 @@ class AsyncSandbox:
         """Finds the running commands, also those of other clients."""
         jobs = await self._api.call("GET", f"{self._url}/jobs", needs=self.id)
         return [
-            AsyncCommand(self._api, self.id, job["request"], job["stdin_bytes"], self._seen)
-            for job in jobs
+            AsyncCommand(self._api, self.id, job["request"], job["stdin_bytes"]) for job in jobs
         ]
 
     async def read_log(self, **options: Unpack[LogOptions]) -> Log:
@@ -157,17 +181,19 @@ class AsyncSandbox:
         services = await self._api.call("GET", f"{self._url}/services", needs=self.id)
         return [parse_service(service) for service in services]
 
-    async def stop_service(self, service: str) -> ServiceStatus:
+    async def stop_service(self, service: str, *, key: str | None = None) -> ServiceStatus:
         """Ends all processes of one service of a group. Commands can still enter it."""
-        return await self._change_service(service, "stop")
+        return await self._change_service(service, "stop", key)
 
-    async def start_service(self, service: str) -> ServiceStatus:
+    async def start_service(self, service: str, *, key: str | None = None) -> ServiceStatus:
         """Starts the program of a service again, unless it runs."""
-        return await self._change_service(service, "start")
+        return await self._change_service(service, "start", key)
 
-    async def checkpoint(self) -> str:
+    async def checkpoint(self, *, key: str | None = None) -> str:
         """Commits the files and processes as they are now. Returns the checkpoint's id."""
-        turn = await self._api.call("POST", f"{self._url}/checkpoints", needs=self.id)
+        url, change = f"{self._url}/checkpoints", Change(key, (), is_harmless=True)
+        turn = await self._api.call("POST", url, change=change, needs=self.id)
+        self._api.note_description(turn)
         return str(turn["checkpoint"])
 
     async def make_patch(
@@ -228,7 +254,7 @@ class AsyncSandbox:
             url = f"{self._url}/fork"
             return [await post_demanding(self._api, url, fields, wishes | {"host": host}, room)]
 
-        [fork] = await self._open_forks(name, make_one(), room, has_key=bool(key))
+        [fork] = await self._open_forks(name, make_one(), room, key)
         return fork
 
     async def fork_many(
@@ -263,7 +289,7 @@ class AsyncSandbox:
         batch["key"] = bind_key(key, batch | wishes)
         room = RoomWait(wait)
         making = make_forks(self._api, self._url, batch, wishes, room, keeps_part=bool(key))
-        return await self._open_forks(name, making, room, has_key=bool(key))
+        return await self._open_forks(name, making, room, key)
 
     async def keep_ready(
         self,
@@ -272,6 +298,7 @@ class AsyncSandbox:
         forks: int | None = None,
         rollback: bool | None = None,
         ttl: int | None = None,
+        key: str | None = None,
     ) -> ReadyInfo:
         """Restores a checkpoint ahead, so that so many forks, or a rollback, start at once.
 
@@ -280,7 +307,9 @@ class AsyncSandbox:
         """
         url = f"{self._url}/checkpoints/{quote(checkpoint, safe='')}/ready"
         request = {"forks": forks, "rollback": rollback, "ttl_s": ttl}
-        info = await self._api.call("POST", url, json=request)
+        info = await self._api.call(
+            "POST", url, json=request, change=Change(key, request, is_harmless=True)
+        )
         return ReadyInfo(info["checkpoint"], info["forks"], info["rollback"], info.get("shortfall"))
 
     async def rollback(
@@ -301,8 +330,8 @@ class AsyncSandbox:
         fields = {"checkpoint": checkpoint, "key": choose_key(key)}
         wishes = {"verify": verify, "files_only": files_only}
         restored = await post_demanding(self._api, f"{self._url}/rollback", fields, wishes)
-        self._seen.begin_anew(key)
-        return list(self._note_restore(restored).writes_not_undone)
+        self._api.seen.begin_anew(key)
+        return list((await self._note_own_restore(restored, key)).writes_not_undone)
 
     async def restore(
         self,
@@ -329,15 +358,17 @@ class AsyncSandbox:
             if key or any(wishes.values()) or (await self.describe()).needs_restore:
                 raise
         else:
-            self._note_restore(restored)
+            await self._note_own_restore(restored, key)
 
-    async def renew(self, *, ttl: int | None = None, on_expiry: OnExpiry | None = None) -> None:
+    async def renew(
+        self, *, ttl: int | None = None, on_expiry: OnExpiry | None = None, key: str | None = None
+    ) -> None:
         """Begins the time to live anew, and lets this client renew it from now on.
 
         `ttl` and `on_expiry` replace those of `create`. With a `ttl` of 0, it never expires.
         """
         change = {"ttl_s": ttl, "on_expiry": on_expiry}
-        self._renewer.begin(self.id, await self._renewer.renew(self.id, change))
+        self._renewer.begin(self.id, await self._renewer.renew(self.id, change, self._api, key))
 
     async def resize(
         self,
@@ -346,6 +377,7 @@ class AsyncSandbox:
         disk_bytes: int | None = None,
         pids: int | None = None,
         cpus: float | None = None,
+        key: str | None = None,
     ) -> SandboxInfo:
         """Raises limits, and keeps the processes. Only `cpus` can also be lowered.
 
@@ -353,50 +385,73 @@ class AsyncSandbox:
         """
         limits = {"memory_bytes": memory_bytes, "disk_bytes": disk_bytes, "pids": pids}
         limits["cpu_millis"] = None if cpus is None else round(cpus * 1000)
-        info = await self._api.call("POST", f"{self._url}/resize", room=RoomWait(0), json=limits)
+        info = await self._api.call(
+            "POST", f"{self._url}/resize", room=RoomWait(0), json=limits, change=Change(key, limits)
+        )
         return parse_sandbox(info)
 
-    async def sleep(self) -> None:
+    async def sleep(self, *, key: str | None = None) -> None:
         """Takes a checkpoint and frees the host. The next call that needs the sandbox wakes it."""
-        await self._api.call("POST", f"{self._url}/sleep", needs=self.id)
+        await self._api.call(
+            "POST", f"{self._url}/sleep", change=Change(key, (), is_harmless=True), needs=self.id
+        )
 
-    async def stop(self) -> None:
+    async def stop(self, *, key: str | None = None) -> None:
         """Takes a checkpoint and ends the sandbox, until `restore`."""
         with suppress(DeadSandboxError):
-            await self._api.call("POST", f"{self._url}/stop", needs=self.id)
+            await self._api.call(
+                "POST", f"{self._url}/stop", change=Change(key, (), is_harmless=True), needs=self.id
+            )
 
-    async def remove(self, *, keep_checkpoints: bool = False) -> None:
+    async def remove(self, *, keep_checkpoints: bool = False, key: str | None = None) -> None:
         """Ends the sandbox and deletes it. It may be gone already."""
         self._renewer.end(self.id)
         with suppress(NotFoundError):
-            await self._api.call("DELETE", self._url, params={"forget": not keep_checkpoints})
+            query = {"forget": not keep_checkpoints}
+            await self._api.call("DELETE", self._url, params=query, change=Change(key, query))
 
-    async def _change_service(self, service: str, action: str) -> ServiceStatus:
+    async def _change_service(self, service: str, action: str, key: str | None) -> ServiceStatus:
         url = f"{self._url}/services/{quote(service, safe='')}/{action}"
-        return parse_service(await self._api.call("POST", url, needs=self.id))
+        return parse_service(
+            await self._api.call("POST", url, change=Change(key, ()), needs=self.id)
+        )
 
     async def _open_forks(
-        self, name: str, making: Coroutine[Any, Any, list[Json]], room: RoomWait, *, has_key: bool
+        self, name: str, making: Coroutine[Any, Any, list[Json]], room: RoomWait, key: str | None
     ) -> "list[AsyncSandbox]":
         async def abandon(task: asyncio.Task[list[Json]]) -> None:
             room.give_up()
             made = await task
             # With its key, the caller can still get the forks, and may have got them before.
-            if not has_key:
-                await remove_forks(self._api, made)
+            if not key:
+                await remove_forks(self._api.base, made)
 
         forks = []
         for made in await self._api.orphans.guard(name, making, abandon):
             info = made["sandbox"]
             self._renewer.begin(info["id"], info.get("lifetime"))
-            forks.append(AsyncSandbox(self._api, info, renewer=self._renewer))
-            forks[-1]._note_restore(made)
+            forks.append(AsyncSandbox(self._api.base, info, renewer=self._renewer))
+            restored = forks[-1]._note_restore(made)
+            if key:
+                await self._api.note_key(f"{name} {key}", is_replay=is_replay(restored))
         return forks
+
+    async def _note_own_restore(self, fields: Json, key: str | None) -> RestoreInfo:
+        restored = self._note_restore(fields)
+        if key:
+            await self._api.note_key(key, is_replay=is_replay(restored))
+        else:
+            self._api.seen.note_change_without_key()
+        return restored
 
     def _note_restore(self, fields: Json) -> RestoreInfo:
         self._last_restore = restored = parse_restore(fields)
-        self._seen.add(restored.incidents)
+        self._api.seen.add([*(restored.sandbox.mask or ()), *restored.incidents])
         if restored.processes_lost and not restored.masked:
             message = "sandbox %s has its files, but not its processes: %s"
             logging.getLogger("tidepool").warning(message, self.name, restored.processes_lost)
         return restored
+
+
+def is_replay(restored: RestoreInfo) -> bool:
+    return any(one.kind == "replay" and not one.masked for one in restored.incidents)

@@ -147,12 +147,12 @@ class Sandbox(Wrapper[AsyncSandbox]):
 
     @property
     def incidents(self) -> tuple[Incident, ...]:
-        """The incidents in all results of this object, since its last rollback."""
+        """The sandbox's mask, and the incidents in this object's results since its rollback."""
         return self._inner.incidents
 
     @property
     def masked(self) -> bool:
-        """Whether one of `incidents` may have changed a result. A trainer drops such an episode."""
+        """Whether a machine may have changed its results. A trainer drops such an episode."""
         return self._inner.masked
 
     describe = block(AsyncSandbox.describe)
@@ -173,6 +173,7 @@ class Sandbox(Wrapper[AsyncSandbox]):
     fork_many = derive(AsyncSandbox.fork_many, wait_for_sandboxes)
     rollback = block(AsyncSandbox.rollback)
     restore = block(AsyncSandbox.restore)
+    take_over = block(AsyncSandbox.take_over)
     renew = block(AsyncSandbox.renew)
     resize = block(AsyncSandbox.resize)
     sleep = block(AsyncSandbox.sleep)
@@ -190,8 +191,17 @@ class Client(Wrapper[AsyncClient]):
         token: str | None = None,
         identity: str | Path | None = None,
         retry_for: float = RETRY_TIME_S,
+        raise_on_mask: bool = False,
     ) -> None:
-        super().__init__(AsyncClient(hosts, token=token, identity=identity, retry_for=retry_for))
+        super().__init__(
+            AsyncClient(
+                hosts,
+                token=token,
+                identity=identity,
+                retry_for=retry_for,
+                raise_on_mask=raise_on_mask,
+            )
+        )
 
     def __enter__(self) -> Self:
         return self

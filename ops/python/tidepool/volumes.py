@@ -3,6 +3,7 @@
 Programs get one from `client.create_volume` or `client.get_volume`.
 """
 
+import asyncio
 import builtins
 import io
 from collections.abc import Mapping
@@ -13,6 +14,7 @@ from typing import IO, Literal
 from urllib.parse import quote
 
 from .api import Api
+from .changes import Change, digest_file
 from .errors import NotFoundError
 from .files import receive_content, replace_file, send_content
 from .records import Json, parse_record
@@ -83,15 +85,17 @@ class AsyncVolume:
         with replace_file(Path(target)) as content:
             await self._receive_content(path, content, None)
 
-    async def write(self, path: str, data: str | bytes, *, mode: int | None = None) -> VolumeEntry:
+    async def write(
+        self, path: str, data: str | bytes, *, mode: int | None = None, key: str | None = None
+    ) -> VolumeEntry:
         """Writes a file, and makes its parent directories."""
         content = io.BytesIO(data.encode() if isinstance(data, str) else data)
-        return await self._send_content(path, content, mode)
+        return await self._send_content(path, content, mode, key)
 
-    async def upload(self, source: str | Path, path: str) -> VolumeEntry:
+    async def upload(self, source: str | Path, path: str, *, key: str | None = None) -> VolumeEntry:
         """Streams a local file into the volume, with its permission bits."""
         with open(source, "rb") as content:
-            return await self._send_content(path, content, Path(source).stat().st_mode & 0o777)
+            return await self._send_content(path, content, Path(source).stat().st_mode & 0o777, key)
 
     async def list(self, path: str = "/", *, depth: int = 1) -> builtins.list[VolumeEntry]:
         """Lists `depth` levels of a directory, sorted by path."""
@@ -99,23 +103,33 @@ class AsyncVolume:
         entries = await self._api.call("GET", f"{self._url}/files/list", params=query)
         return [parse_record(VolumeEntry, entry) for entry in entries]
 
-    async def remove_path(self, path: str) -> None:
+    async def remove_path(self, path: str, *, key: str | None = None) -> None:
         """Removes a file, or a directory with its entries. The path may be absent."""
         try:
-            await self._api.call("POST", f"{self._url}/files", json={"op": "remove", "path": path})
+            await self._api.call(
+                "POST",
+                f"{self._url}/files",
+                json={"op": "remove", "path": path},
+                change=Change(key, path),
+            )
         except NotFoundError:
             await self.describe()
 
-    async def remove(self, *, force: bool = False) -> None:
+    async def remove(self, *, force: bool = False, key: str | None = None) -> None:
         """Deletes the volume, which may be gone already. With `force`, a writer keeps its files."""
         with suppress(NotFoundError):
-            await self._api.call("DELETE", self._url, params={"force": force})
+            await self._api.call(
+                "DELETE", self._url, params={"force": force}, change=Change(key, force)
+            )
 
     async def _receive_content(self, path: str, file: IO[bytes], max_bytes: int | None) -> None:
         url = f"{self._url}/files/content"
         await receive_content(self._api, url, {"path": path}, file, max_bytes)
 
-    async def _send_content(self, path: str, file: IO[bytes], mode: int | None) -> VolumeEntry:
+    async def _send_content(
+        self, path: str, file: IO[bytes], mode: int | None, key: str | None
+    ) -> VolumeEntry:
         query: Json = {"path": path, "force": True} | ({} if mode is None else {"mode": mode})
-        entry = await send_content(self._api, f"{self._url}/files/content", query, file)
+        change = Change(key, [query, key and await asyncio.to_thread(digest_file, file)])
+        entry = await send_content(self._api, f"{self._url}/files/content", query, file, change)
         return parse_record(VolumeEntry, entry)

@@ -43,6 +43,11 @@ pub struct TurnInfo {
     /// An incident may have changed the result. A trainer leaves such an episode out.
     #[serde(default)]
     pub masked: bool,
+    /// The incidents that mask the sandbox's state at the end of a command or a checkpoint, also
+    /// those that earlier results have told. A trainer leaves the episode out unless it is empty.
+    #[serde(default, skip_serializing_if = "Incidents::is_empty")]
+    #[schema(value_type = Vec<Incident>)]
+    pub mask: Incidents,
 }
 
 impl TurnInfo {

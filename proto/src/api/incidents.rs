@@ -14,7 +14,7 @@ pub enum IncidentKind {
     ProcessesLost,
     /// The kernel killed a process because the host had no memory left.
     HostMemoryKill,
-    /// The host stopped the sandbox while the command ran.
+    /// The host stopped the processes of the sandbox.
     HostFreeze,
     /// The sandbox lost its host or its disk, and goes on from its last checkpoint.
     Failover,
@@ -24,6 +24,14 @@ pub enum IncidentKind {
     ClockJump,
     /// The result is that of an earlier request with the same key.
     Replay,
+    /// The host lacked disk space or CPU time for the sandbox.
+    HostShortage,
+    /// A restore that no user has asked for has ended a connection to the outside.
+    ConnectionCut,
+    /// Such a restore has given new start times to processes that depend on them.
+    StartTimesChanged,
+    /// The command printed more than its sandbox keeps, while no host read the output.
+    OutputLost,
     /// A kind that this release does not know.
     #[serde(other)]
     Other,
@@ -40,6 +48,10 @@ impl IncidentKind {
             Self::SecondRun => "second_run",
             Self::ClockJump => "clock_jump",
             Self::Replay => "replay",
+            Self::HostShortage => "host_shortage",
+            Self::ConnectionCut => "connection_cut",
+            Self::StartTimesChanged => "start_times_changed",
+            Self::OutputLost => "output_lost",
             Self::Other => "other",
         }
     }
@@ -53,14 +65,14 @@ pub struct Incident {
     pub masked: bool,
     /// One sentence for people.
     pub message: String,
-    /// The length of a freeze, or of a jump of the clocks.
+    /// The length of a freeze, of a wait for CPUs, or of a jump of the clocks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub duration_ms: Option<u64>,
 }
 
-/// These constructors hold all rules of the mask.
 impl Incident {
-    fn new(kind: IncidentKind, masked: bool, message: &str) -> Self {
+    /// Shortens a long message.
+    pub fn new(kind: IncidentKind, masked: bool, message: &str) -> Self {
         let message = match message.char_indices().nth(MAX_MESSAGE) {
             Some((end, _)) => format!("{}…", &message[..end]),
             None => message.to_owned(),
@@ -71,68 +83,6 @@ impl Incident {
             message,
             duration_ms: None,
         }
-    }
-
-    fn lasting(self, duration_ms: u64) -> Self {
-        Self {
-            duration_ms: Some(duration_ms),
-            ..self
-        }
-    }
-
-    pub fn of_lost_processes(why: &str) -> Self {
-        let message = format!("the sandbox goes on without its processes: {why}");
-        Self::new(IncidentKind::ProcessesLost, true, &message)
-    }
-
-    /// Describes a failover that had to give up the newest turns, with their processes.
-    pub fn of_older_checkpoint(turn: impl std::fmt::Display) -> Self {
-        let message = format!(
-            "no host could restore the newest checkpoint, so the sandbox goes on from turn {turn}"
-        );
-        Self::new(IncidentKind::ProcessesLost, true, &message)
-    }
-
-    pub fn of_memory_kill() -> Self {
-        let message = "the kernel killed a process, because the host ran out of memory";
-        Self::new(IncidentKind::HostMemoryKill, true, message)
-    }
-
-    pub fn of_freeze(duration_ms: u64, has_command_failed: bool) -> Self {
-        let message = format!(
-            "the host froze the sandbox for {:.1} s while the command ran",
-            duration_ms as f64 / 1000.0
-        );
-        Self::new(IncidentKind::HostFreeze, has_command_failed, &message).lasting(duration_ms)
-    }
-
-    pub fn of_failover(why: &str) -> Self {
-        let message = format!("the sandbox goes on from its last checkpoint: {why}");
-        Self::new(IncidentKind::Failover, false, &message)
-    }
-
-    /// `difference` says how the second run differed from the first run.
-    pub fn of_second_run(command: &str, difference: Option<&str>) -> Self {
-        let outcome = difference.map_or(String::new(), |what| format!(", and {what}"));
-        let message = format!("{command} ran again after a restore{outcome}");
-        Self::new(IncidentKind::SecondRun, difference.is_some(), &message)
-    }
-
-    pub fn of_clock_jump(duration_ms: u64) -> Self {
-        let message = format!(
-            "the clocks are {:.1} s ahead of the checkpoint, because a ready instance has waited",
-            duration_ms as f64 / 1000.0
-        );
-        Self::new(IncidentKind::ClockJump, false, &message).lasting(duration_ms)
-    }
-
-    pub fn of_replay(turn: impl std::fmt::Display, is_undone: bool) -> Self {
-        let outcome = match is_undone {
-            true => ", which a rollback has undone",
-            false => "",
-        };
-        let message = format!("a used key has replayed the result of turn {turn}{outcome}");
-        Self::new(IncidentKind::Replay, is_undone, &message)
     }
 }
 
@@ -148,6 +98,15 @@ impl Incidents {
             Some(own) if own.masked && !incident.masked => {}
             Some(own) => *own = incident,
             None => self.0.push(incident),
+        }
+    }
+
+    /// Adds the masked incidents of other kinds. A mask keeps the first incident of each kind.
+    pub fn add_to_mask<'a>(&mut self, incidents: impl IntoIterator<Item = &'a Incident>) {
+        for incident in incidents {
+            if incident.masked && self.find(incident.kind).is_none() {
+                self.0.push(incident.clone());
+            }
         }
     }
 
@@ -193,29 +152,37 @@ impl IntoIterator for Incidents {
 
 #[cfg(test)]
 mod tests {
+    use super::IncidentKind::*;
     use super::*;
+
+    fn build(kind: IncidentKind, masked: bool) -> Incident {
+        Incident::new(kind, masked, "")
+    }
 
     #[test]
     fn harmless_incident_does_not_lift_the_mask_of_its_kind() {
-        let mut list = Incidents::from_iter([Incident::of_failover("its host was lost")]);
+        let mut list = Incidents::from_iter([build(Failover, false)]);
         assert!(!list.is_masked());
-        list.extend([Incident::of_replay(3, true), Incident::of_replay(4, false)]);
+        list.extend([build(Replay, true), build(Replay, false)]);
         assert_eq!(list.iter().count(), 2);
         assert!(list.is_masked());
     }
 
     #[test]
+    fn mask_keeps_only_the_first_masked_incident_of_each_kind() {
+        let (mut mask, first) = (Incidents::default(), build(Replay, true));
+        let later = Incident::new(Replay, true, "later");
+        mask.add_to_mask([&build(Failover, false), &first, &later]);
+        assert_eq!(mask, Incidents::from_iter([first]));
+    }
+
+    #[test]
     fn kinds_have_their_names_in_json_and_an_unknown_kind_keeps_its_mask() {
-        let all = [
-            Incident::of_lost_processes(&"é".repeat(1000)),
-            Incident::of_memory_kill(),
-            Incident::of_freeze(1, false),
-            Incident::of_failover(""),
-            Incident::of_second_run("", None),
-            Incident::of_clock_jump(1),
-            Incident::of_replay(1, false),
-        ];
-        for incident in &all {
+        let of_memory = [ProcessesLost, HostMemoryKill, HostFreeze, HostShortage];
+        let of_restores = [Failover, ClockJump, ConnectionCut, StartTimesChanged];
+        let of_commands = [SecondRun, Replay, OutputLost];
+        for kind in [&of_memory[..], &of_restores, &of_commands].concat() {
+            let incident = Incident::new(kind, true, &"é".repeat(1000));
             assert_eq!(serde_json::json!(incident)["kind"], incident.kind.name());
             assert!(incident.message.chars().count() <= MAX_MESSAGE + 1);
         }

@@ -318,6 +318,14 @@ pub struct SandboxInfo {
     /// generators, start times of processes, CPU clocks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub programs_at_risk: Option<String>,
+    /// The incidents that mask its state. Checkpoints keep them, and forks inherit them. It is
+    /// absent if it is unknown: in a listing for a dead sandbox, and from hosts before 0.7.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<super::Incident>>)]
+    pub mask: Option<super::Incidents>,
+    /// The name of the client that has taken it over last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
     #[serde(default, skip_serializing_if = "ResultDurability::is_default")]
     pub durability: ResultDurability,
     /// A turn that cannot have touched the background processes keeps their last dump.
@@ -560,4 +568,11 @@ impl Prefetch {
     pub const EVERYTHING: Self = Self {
         with_processes: true,
     };
+}
+
+/// Takes a sandbox over from earlier clients.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TakeOver {
+    /// A name that no other client uses: 1 to 64 letters, digits and `. _ -`.
+    pub owner: String,
 }

@@ -7,8 +7,8 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::describe_second_run;
 use super::stream::{Piece, StreamProgress};
+use super::{OutputOrder, describe_second_run};
 use crate::api::{ExecEvent, Incident, OutputStream};
 
 /// Filters the events of a command on their way to a client.
@@ -17,6 +17,8 @@ pub struct OutputRelay {
     /// The newest `started`, as it is sent if the output differs.
     restart: Option<ExecEvent>,
     streams: [StreamProgress; 2],
+    /// The order of the present answer.
+    order: OutputOrder,
     /// Voided output that the new run has not repeated yet. It only decides `has_changed`.
     voided: [Option<StreamProgress>; 2],
     has_changed: bool,
@@ -85,7 +87,7 @@ impl OutputRelay {
             goes_on = *resumed && self.restart.is_some();
             (*resumed, *output_changed) = (false, true);
         }
-        self.restart = Some(restart);
+        (self.restart, self.order) = (Some(restart), OutputOrder::default());
         if goes_on {
             self.streams.iter_mut().for_each(StreamProgress::rewind);
             return None;
@@ -112,7 +114,9 @@ impl OutputRelay {
             return vec![stream.build_event(offset, data)];
         };
         let progress = &mut self.streams[stream as usize];
-        let known = match progress.take(offset, &bytes) {
+        let piece = progress.take(offset, &bytes);
+        self.order.advance(stream, progress.position());
+        let known = match piece {
             Piece::Differs => return self.restart_output(),
             Piece::Continues { known } => known,
             Piece::FollowsGap => 0,
@@ -142,12 +146,15 @@ impl OutputRelay {
     fn restart_output(&mut self) -> Vec<ExecEvent> {
         self.has_changed = true;
         let mut events = Vec::from_iter(self.restart.clone());
-        for stream in OutputStream::BOTH {
-            let held = self.streams[stream as usize].restart();
-            self.is_truncated |= held.offset > 0;
-            for (offset, bytes) in held.split() {
+        let held = self.streams.each_mut().map(StreamProgress::restart);
+        self.is_truncated |= held.iter().any(|own| own.offset > 0);
+        let mut sent_to = held.each_ref().map(|own| own.offset);
+        for (stream, end) in self.order.list_parts() {
+            let (all, from) = (&held[stream as usize], &mut sent_to[stream as usize]);
+            for (offset, bytes) in all.copy_part(*from..end).split() {
                 events.push(stream.build_event(Some(offset), STANDARD.encode(bytes)));
             }
+            *from = end.max(*from);
         }
         events
     }

@@ -39,6 +39,14 @@ impl Excerpt {
         offsets.zip(self.bytes.chunks(EVENT_BYTES))
     }
 
+    /// Copies the bytes that lie in a range of the stream.
+    pub(super) fn copy_part(&self, range: Range<u64>) -> Self {
+        let offset = range.start.clamp(self.offset, self.end());
+        let end = range.end.clamp(offset, self.end());
+        let bytes = self.get(offset..end).to_vec();
+        Self { offset, bytes }
+    }
+
     fn end(&self) -> u64 {
         self.offset + self.bytes.len() as u64
     }

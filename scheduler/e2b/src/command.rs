@@ -7,10 +7,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tidepool_host_client::{Events, Retry, calls};
 use tidepool_proto::api::{ExecEvent, ExecRequest, JobInfo, OutputStream, SendInput};
+use tidepool_proto::api::{Incident, IncidentKind, TurnInfo};
 use tidepool_proto::exec_output::{OutputReader, ReadEvent};
 use tidepool_proto::turn::ExitStatus;
 
-use crate::error::{Code, Result};
+use crate::error::{Code, Result, allow};
 use crate::sandbox::Sandbox;
 
 /// The most bytes of input in one request to the host.
@@ -122,15 +123,34 @@ impl Command {
                 status,
                 output_changed,
                 truncated,
-                ..
-            }) => CommandEvent::Ended {
-                status,
-                output_changed,
-                truncated,
-            },
+                turn,
+            }) => {
+                self.add_to_mask(&turn).await?;
+                CommandEvent::Ended {
+                    status,
+                    output_changed,
+                    truncated,
+                }
+            }
         };
         self.is_joining = false;
         Ok(Some(event))
+    }
+
+    /// Masks the sandbox for a second run that only this gateway has seen.
+    async fn add_to_mask(&mut self, turn: &TurnInfo) -> Result<()> {
+        let second_run = turn.incidents.find(IncidentKind::SecondRun);
+        let is_new = |own: &&Incident| own.masked && turn.mask.find(own.kind).is_none();
+        if let Some(incident) = second_run.filter(is_new) {
+            // After a failure, the command's request is repeated, and ends here again.
+            let added = self
+                .sandbox
+                .ask(calls::add_to_mask(&self.sandbox.id, incident))
+                .await;
+            // A host of 0.6 keeps no mask.
+            allow(Code::NotFound, added)?;
+        }
+        Ok(())
     }
 
     pub(crate) async fn wait_for_end(&mut self) -> Result<ExitStatus> {

@@ -204,6 +204,12 @@ impl EgressProxy {
         addresses
     }
 
+    /// Returns whether a connection of the sandbox to this address leads to a model server.
+    pub async fn is_model_address(&self, address: SocketAddrV4) -> bool {
+        let name = self.names.lock().find_name(*address.ip(), |_| true);
+        self.is_model_server(&Destination { name, address }).await
+    }
+
     /// Returns whether a destination is a model server, by whichever name or address.
     pub(crate) async fn is_model_server(&self, to: &Destination) -> bool {
         for server in &self.model_servers.0 {

@@ -180,6 +180,18 @@ pub fn remove_sandbox(sandbox: &str, forget: bool) -> Call<()> {
         .done()
 }
 
+pub fn take_over(sandbox: &str, request: &TakeOver) -> Call<SandboxInfo> {
+    post(&["sandboxes", sandbox, "take-over"])
+        .json(request)
+        .document()
+}
+
+pub fn add_to_mask(sandbox: &str, incident: &Incident) -> Call<Incidents> {
+    post(&["sandboxes", sandbox, "mask"])
+        .json(incident)
+        .document()
+}
+
 pub fn pause_sandbox(sandbox: &str) -> Call<SandboxInfo> {
     post(&["sandboxes", sandbox, "pause"]).document()
 }

@@ -36,6 +36,12 @@ pub const TEAM: HeaderName = HeaderName::from_static("tidepool-team");
 pub const TOKEN: HeaderName = HeaderName::from_static("tidepool-token");
 /// The id of a token for which a host's E2B gateway acts. The request ends with that token.
 pub const TOKEN_ID: HeaderName = HeaderName::from_static("tidepool-token-id");
+/// Names the owner of a sandbox that the client knows.
+pub const OWNER: HeaderName = HeaderName::from_static("tidepool-owner");
+/// In the response to such a client, it says that the sandbox is masked.
+pub const MASKED: HeaderName = HeaderName::from_static("tidepool-masked");
+/// In a response, it says whether an earlier request with the same key has made the change.
+pub const REPLAYED: HeaderName = HeaderName::from_static("tidepool-replayed");
 /// A host that does not answer within this time is skipped.
 const CONNECT_TIME: Duration = Duration::from_secs(3);
 /// The same between hosts. It is shorter than a lease.

@@ -620,6 +620,17 @@ pub struct Config {
     #[arg(long, value_name = "TIME", default_value = "30s")]
     pub checkpoint_idle_after: humantime::Duration,
 
+    /// Masks a sandbox that others keep from its CPUs for more than this share of the time in which
+    /// the sandbox could run, once the wait has reached 1.5 s; 100 means never.
+    #[arg(
+        long,
+        env = "TIDEPOOL_MASK_CPU_WAIT",
+        value_name = "PERCENT",
+        default_value_t = 60,
+        value_parser = clap::value_parser!(u8).range(1..=100)
+    )]
+    pub mask_cpu_wait: u8,
+
     #[command(flatten)]
     pub upkeep: UpkeepOptions,
 

@@ -196,32 +196,7 @@ impl Connection {
                 stdin_received,
             });
         }
-        for stderr in [false, true] {
-            let (kept, cursor) = match stderr {
-                false => (&job.stdout.kept, &mut attachment.stdout_at),
-                true => (&job.stderr.kept, &mut attachment.stderr_at),
-            };
-            if *cursor < kept.start() {
-                self.send(&Event::Lost {
-                    stderr,
-                    from: *cursor,
-                    to: kept.start(),
-                });
-                *cursor = kept.start();
-            }
-            while self.unsent() < MAX_UNSENT_OUTPUT {
-                let data = kept.read(*cursor, MAX_DATA);
-                if data.is_empty() {
-                    break;
-                }
-                let offset = *cursor;
-                *cursor += data.len() as u64;
-                self.send(&match stderr {
-                    false => Event::Stdout { offset, data },
-                    true => Event::Stderr { offset, data },
-                });
-            }
-        }
+        self.queue_output(job, &mut attachment);
         let (stdout_len, stderr_len) = (job.stdout.kept.end(), job.stderr.kept.end());
         match job.phase {
             Phase::Finished(status)
@@ -236,6 +211,32 @@ impl Connection {
             }
             _ => self.attachment = Some(attachment),
         }
+    }
+
+    /// Queues output in the order in which init has read it.
+    fn queue_output(&mut self, job: &Job, attachment: &mut Attachment) {
+        let kept = [&job.stdout.kept, &job.stderr.kept];
+        let mut at = [attachment.stdout_at, attachment.stderr_at];
+        for (stream, stderr) in [(0, false), (1, true)] {
+            let (from, to) = (at[stream], kept[stream].start());
+            if from < to {
+                self.send(&Event::Lost { stderr, from, to });
+                at[stream] = to;
+            }
+        }
+        let lengths = kept.map(|own| own.end());
+        while self.unsent() < MAX_UNSENT_OUTPUT
+            && let Some((stderr, bytes)) = job.order.choose_next(at, lengths)
+        {
+            let (stream, most) = (usize::from(stderr), bytes.min(MAX_DATA as u64));
+            let (offset, data) = (at[stream], kept[stream].read(at[stream], most as usize));
+            at[stream] += data.len() as u64;
+            self.send(&match stderr {
+                false => Event::Stdout { offset, data },
+                true => Event::Stderr { offset, data },
+            });
+        }
+        [attachment.stdout_at, attachment.stderr_at] = at;
     }
 
     /// Sends unsent bytes, as far as the peer receives them.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 /// A shorter stall is no freeze.
 const SHORTEST: Duration = Duration::from_millis(5);
 /// A freeze of this length is more than a checkpoint needs, and its command's result tells of it.
-const LONG: Duration = Duration::from_secs(1);
+pub(crate) const LONG: Duration = Duration::from_secs(1);
 
 /// The state at the end of init's last wait.
 pub(crate) struct FreezeMeter {
@@ -45,6 +45,28 @@ fn is_freeze(stall: Duration, switches: Switches) -> bool {
         switches.voluntary >= 2 || switches.forced == 0
     } else {
         stall >= SHORTEST && switches.voluntary >= 2 && switches.major_faults == 0
+    }
+}
+
+/// The longest freeze of the sandbox that the host has not noted yet.
+#[derive(Default)]
+pub(crate) struct LongestFreeze {
+    earlier: Duration,
+    /// It may turn out to be a user's pause.
+    newest: Duration,
+}
+
+impl LongestFreeze {
+    pub(crate) fn add(&mut self, freeze: Duration) {
+        (self.earlier, self.newest) = (self.read(), freeze);
+    }
+
+    pub(crate) fn remove(&mut self, pause: Duration) {
+        self.newest = self.newest.saturating_sub(pause);
+    }
+
+    pub(crate) fn read(&self) -> Duration {
+        self.earlier.max(self.newest)
     }
 }
 
@@ -84,6 +106,10 @@ impl FrozenTime {
         self.held_since = is_held.then_some(since);
     }
 
+    pub(crate) fn read_longest_hold(&self) -> Duration {
+        self.longest_hold
+    }
+
     /// Returns the sum of the long freezes. A long hold counts too if the job has timed out.
     pub(crate) fn sum_up(&self, has_timed_out: bool) -> Duration {
         match has_timed_out && self.longest_hold >= LONG {
@@ -110,6 +136,16 @@ mod tests {
         assert!(judge(50, 2, 0, 0) && judge(5000, 2, 3, 1) && judge(5000, 0, 0, 0));
         assert!(!judge(1, 2, 0, 0) && !judge(50, 1, 0, 0) && !judge(50, 2, 0, 1));
         assert!(!judge(5000, 1, 4, 0));
+    }
+
+    #[test]
+    fn freezes_do_not_add_up_and_a_pause_hides_no_earlier_freeze() {
+        let (mut longest, seconds) = (LongestFreeze::default(), Duration::from_secs);
+        for freeze in [3, 6, 4, 60] {
+            longest.add(seconds(freeze));
+        }
+        longest.remove(seconds(61));
+        assert_eq!(longest.read(), seconds(6));
     }
 
     #[test]

@@ -1,9 +1,11 @@
 //! One job, a command that init runs: its process, its input and its output. `server` drives it.
 
+use crate::filters;
 use crate::freezes::FrozenTime;
 use crate::input_history::{Fit, InputHistory};
 use crate::log::Log;
 use crate::output_buffer::OutputBuffer;
+use crate::output_order::OutputOrder;
 use crate::spawn::{Refusal, Report, Spawned, StartFailure};
 use crate::sys;
 use std::collections::VecDeque;
@@ -17,7 +19,11 @@ use tidepool_init::{END_WITH_STREAMS, KEPT_OUTPUT_BYTES, MAX_DATA, PIPED_SSH_PRE
 pub(crate) const MAX_INPUT_BACKLOG: usize = 256 * 1024;
 /// sshd waits for all writers of a command's output. Here a server in the background must not hold
 /// the command for ever, since programs of earlier releases rely on that.
-const FILTER_TIME: Duration = Duration::from_secs(3);
+const SSH_FILTER_TIME: Duration = Duration::from_secs(3);
+/// Other commands wait so long for the holders of their streams, and only while those are busy.
+const FILTER_TIME: Duration = Duration::from_secs(2);
+/// The shortest and the longest time between two looks at those holders.
+const LOOK_INTERVALS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
 /// Limit of reads from one stream in a row, so that a process that always writes delays nobody.
 pub(crate) const MAX_READS: usize = 4;
 /// Time between SIGTERM and SIGKILL for a job that ran out of time.
@@ -183,6 +189,13 @@ pub(crate) struct Abandoned {
     pub(crate) stderr: bool,
 }
 
+/// The wait of an ended job for the filters of its output.
+struct FilterWait {
+    /// It is moved by freezes.
+    since: Instant,
+    next_look: Instant,
+}
+
 pub(crate) struct Job {
     pub(crate) id: String,
     /// The [`SpawnRequest::digest`] of its request.
@@ -205,6 +218,8 @@ pub(crate) struct Job {
     pub(crate) stdin: Input,
     pub(crate) stdout: Output,
     pub(crate) stderr: Output,
+    pub(crate) order: OutputOrder,
+    filter_wait: Option<FilterWait>,
     pub(crate) timed_out: bool,
     /// The time of the next signal to a job that runs out of time.
     pub(crate) signal_at: Option<Instant>,
@@ -235,6 +250,8 @@ impl Job {
             },
             stdout: Output::new(Some(spawned.stdout)),
             stderr: Output::new(spawned.stderr),
+            order: OutputOrder::default(),
+            filter_wait: None,
             timed_out: false,
             signal_at: time_limit.and_then(|limit| Instant::now().checked_add(limit)),
             frozen: FrozenTime::default(),
@@ -245,6 +262,25 @@ impl Job {
     pub(crate) fn discount_freeze(&mut self, freeze: Duration) {
         self.frozen.add(freeze);
         self.signal_at = self.signal_at.and_then(|at| at.checked_add(freeze));
+        if let Some(wait) = &mut self.filter_wait {
+            wait.since += freeze;
+        }
+    }
+
+    /// Returns whether it runs one of init's own tools, and no program of the user.
+    pub(crate) fn is_tool(&self) -> bool {
+        !self.is_logged
+    }
+
+    /// Returns the next time at which it needs init, whatever else happens.
+    pub(crate) fn find_deadline(&self) -> Option<Instant> {
+        let look = self.filter_wait.as_ref().map(|wait| wait.next_look);
+        let first = self.signal_at.into_iter().chain(look).min();
+        first.filter(|_| self.is_running())
+    }
+
+    pub(crate) fn read_longest_hold(&self) -> Duration {
+        self.frozen.read_longest_hold()
     }
 
     /// Notes whether its output waits for a host that does not read.
@@ -350,6 +386,8 @@ impl Job {
         if matches!(self.phase, Phase::Finished(_)) {
             return;
         }
+        self.look_at_filters();
+        let lengths = [self.stdout.kept.end(), self.stderr.kept.end()];
         for (output, needed_from, stderr) in [
             (&mut self.stdout, needed.stdout, false),
             (&mut self.stderr, needed.stderr, true),
@@ -359,6 +397,9 @@ impl Job {
                     log.push(&self.id, stderr, Some(offset), data);
                 }
             });
+        }
+        if self.stdout.kept.end() > lengths[0] {
+            self.order.note_stdout(lengths);
         }
         if let Phase::Draining(status) | Phase::Lingering(status) = self.phase
             && self.stdout.is_complete()
@@ -373,14 +414,41 @@ impl Job {
         }
     }
 
+    /// Stops waiting for filters once they rest, or their time is over.
+    fn look_at_filters(&mut self) {
+        let now = Instant::now();
+        let is_due = |wait: &&mut FilterWait| wait.next_look <= now;
+        let wait = self.filter_wait.as_mut().filter(is_due);
+        let (Some(wait), Phase::Lingering(_)) = (wait, self.phase) else {
+            return;
+        };
+        let waited = now.saturating_duration_since(wait.since);
+        let pipes = Vec::from_iter(self.stdout.fd.iter().chain(&self.stderr.fd));
+        if waited < FILTER_TIME && filters::is_output_due(&pipes, self.pid) {
+            let (shortest, longest) = LOOK_INTERVALS;
+            wait.next_look = Instant::now() + (waited / 4).clamp(shortest, longest);
+        } else {
+            self.dismiss();
+        }
+    }
+
     /// Handles the exit of the job's process.
     ///
-    /// All of its output is in the pipes by now. Later output comes from background processes.
+    /// All of its output is in the pipes by now. Later output comes from other processes.
     pub(crate) fn handle_exit(&mut self, status: ExitStatus) {
-        let awaits_filters = self.id.starts_with(PIPED_SSH_PREFIX) && self.signal_at.is_none();
-        if (self.ends_with_streams || awaits_filters) && !self.tty && !self.is_dismissed {
-            if awaits_filters {
-                self.signal_at = Instant::now().checked_add(FILTER_TIME);
+        let is_of_ssh = self.id.starts_with(PIPED_SSH_PREFIX) && self.signal_at.is_none();
+        let mut pipes = self.stdout.fd.iter().chain(&self.stderr.fd);
+        let may_have_filters = !self.timed_out && pipes.any(filters::has_writer);
+        let may_wait = !self.tty && !self.is_dismissed;
+        if may_wait && (self.ends_with_streams || is_of_ssh || may_have_filters) {
+            let now = Instant::now();
+            if is_of_ssh {
+                self.signal_at = now.checked_add(SSH_FILTER_TIME);
+            } else if !self.ends_with_streams {
+                self.filter_wait = Some(FilterWait {
+                    since: now,
+                    next_look: now,
+                });
             }
             self.phase = Phase::Lingering(status);
             return;

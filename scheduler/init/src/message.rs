@@ -114,6 +114,14 @@ pub enum Request {
     CountPause { ms: u64 },
     /// Ask for the long freezes during a job. Answered by [`Event::Frozen`]. An older init refuses.
     ReadFreezes { job: String },
+    /// Ask for the longest freeze during which a program of the user lived. Answered by
+    /// [`Event::Frozen`]. An init before 0.7 refuses this and the following requests.
+    ReadLongestFreeze,
+    /// Forget those freezes, since the host has noted them. Answered by [`Event::Done`].
+    ForgetFreezes,
+    /// Ask for the longest time for which a job's output has waited for the host. Answered by
+    /// [`Event::Frozen`].
+    ReadLongestHold { job: String },
 }
 
 /// The exit status of a job.
@@ -225,7 +233,7 @@ pub enum Event {
     Job(JobDetails),
     /// Pieces of the log, oldest first.
     Log(#[serde(deserialize_with = "decode_list::<MAX_LOG_PIECES, _, _>")] Vec<LogPiece>),
-    /// The sum of the freezes of a second or more during a job.
+    /// The length of freezes.
     Frozen { ms: u64 },
 }
 
@@ -261,10 +269,12 @@ impl Message for Request {
             | Self::Signal { job, .. }
             | Self::Forget { job }
             | Self::ReadFreezes { job }
+            | Self::ReadLongestHold { job }
             | Self::Describe { job } => check_job_id(job),
             Self::Stdin { data, .. } => check_len(data, MAX_DATA),
             Self::Ping | Self::StdinClose | Self::Resize { .. } | Self::List => Ok(()),
             Self::ReadLog { .. } | Self::CountPause { .. } => Ok(()),
+            Self::ReadLongestFreeze | Self::ForgetFreezes => Ok(()),
         }
     }
 }

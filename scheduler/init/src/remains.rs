@@ -51,9 +51,7 @@ pub(crate) fn has_survivors() -> bool {
 }
 
 fn list_marked() -> impl Iterator<Item = libc::pid_t> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    pids.filter(|pid| *pid > 1 && *pid != std::process::id() as libc::pid_t && is_marked(*pid))
+    sys::list_other_pids().filter(|pid| is_marked(*pid))
 }
 
 fn is_marked(pid: libc::pid_t) -> bool {

@@ -2,7 +2,7 @@
 //! it.
 
 use crate::connection::{Attachment, Connection};
-use crate::freezes::FreezeMeter;
+use crate::freezes::{self, FreezeMeter, LongestFreeze};
 use crate::job::{Abandoned, Job, MAX_INPUT_BACKLOG, MAX_READS, NeededOffsets, Phase};
 use crate::job_options::{is_service, list_tmpfs};
 use crate::log::Log;
@@ -22,7 +22,7 @@ const MAX_CONNECTIONS: usize = 256;
 const MAX_UNAUTHENTICATED: usize = 128;
 /// Limit of kept output of all jobs. Beyond it, the largest buffers lose their oldest bytes.
 const MAX_KEPT_OUTPUT: usize = 64 * 1024 * 1024;
-/// The longest wait while a job runs. Only a wait with a time-out shows a freeze.
+/// The longest wait. Only a wait with a time-out shows a freeze.
 const LONGEST_WAIT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 pub(crate) struct Server {
@@ -35,6 +35,7 @@ pub(crate) struct Server {
     abandoned: Vec<Abandoned>,
     log: Log,
     freezes: FreezeMeter,
+    longest_freeze: LongestFreeze,
     scratch: Vec<u8>,
 }
 
@@ -46,6 +47,11 @@ enum Reply {
 
 fn refuse(kind: ErrorKind, text: impl Into<String>) -> Reply {
     Reply::Event(Event::build_error(kind, text))
+}
+
+fn tell_time(time: Duration) -> Reply {
+    let ms = time.as_millis() as u64;
+    Reply::Event(Event::Frozen { ms })
 }
 
 impl Server {
@@ -64,6 +70,7 @@ impl Server {
             abandoned: Vec::new(),
             log: Log::default(),
             freezes: FreezeMeter::start(),
+            longest_freeze: LongestFreeze::default(),
             scratch: vec![0; MAX_DATA],
         }
     }
@@ -294,15 +301,33 @@ impl Server {
             Request::CountPause { ms } => {
                 let pause = Duration::from_millis(ms);
                 self.jobs.iter_mut().for_each(|job| job.count_pause(pause));
+                self.longest_freeze.remove(pause);
                 Reply::Event(Event::Done)
             }
-            Request::ReadFreezes { job } => match self.find_job(&job) {
-                Some(index) => Reply::Event(Event::Frozen {
-                    ms: self.jobs[index].sum_up_freezes().as_millis() as u64,
-                }),
-                None => refuse(ErrorKind::NotFound, format!("no job {job:?}")),
-            },
+            Request::ReadFreezes { job } => self.tell_time_of_job(&job, Job::sum_up_freezes),
+            Request::ReadLongestHold { job } => self.tell_time_of_job(&job, Job::read_longest_hold),
+            Request::ReadLongestFreeze => tell_time(self.longest_freeze.read()),
+            Request::ForgetFreezes => {
+                self.longest_freeze = LongestFreeze::default();
+                Reply::Event(Event::Done)
+            }
         }
+    }
+
+    fn tell_time_of_job(&self, id: &str, read: fn(&Job) -> Duration) -> Reply {
+        match self.find_job(id) {
+            Some(index) => tell_time(read(&self.jobs[index])),
+            None => refuse(ErrorKind::NotFound, format!("no job {id:?}")),
+        }
+    }
+
+    /// Returns whether a process of the user lives, or has ended since init's last wait began.
+    fn has_programs(&self) -> bool {
+        let is_of_tool = |pid| {
+            let mut tools = self.jobs.iter().filter(|job| job.is_tool());
+            tools.any(|job| job.pid == pid || job.parent == Some(pid))
+        };
+        sys::list_other_pids().any(|pid| !is_of_tool(pid))
     }
 
     fn spawn_or_attach(&mut self, request: SpawnRequest) -> Reply {
@@ -506,10 +531,11 @@ impl Server {
             self.next_deadline()
                 .map(|t| t.saturating_duration_since(Instant::now()) + Duration::from_millis(1))
         };
-        let has_running_job = self.jobs.iter().any(Job::is_running);
-        let timeout = timeout.or(has_running_job.then_some(LONGEST_WAIT));
-        let slept = sys::wait_ready(&mut work.fds, timeout)?;
+        let slept = sys::wait_ready(&mut work.fds, timeout.or(Some(LONGEST_WAIT)))?;
         let freeze = self.freezes.read(slept);
+        if freeze >= freezes::LONG && self.has_programs() {
+            self.longest_freeze.add(freeze);
+        }
         for job in self.jobs.iter_mut().filter(|job| job.is_running()) {
             job.discount_freeze(freeze);
         }
@@ -568,10 +594,9 @@ impl Server {
         work
     }
 
-    /// Returns when the next job runs out of time or the next connection must be authenticated.
+    /// Returns when the next job needs init, or the next connection must be authenticated.
     fn next_deadline(&self) -> Option<Instant> {
-        let running = self.jobs.iter().filter(|j| j.is_running());
-        let signals = running.filter_map(|j| j.signal_at);
+        let signals = self.jobs.iter().filter_map(Job::find_deadline);
         let handshakes = self
             .connections
             .iter()

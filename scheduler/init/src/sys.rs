@@ -307,6 +307,13 @@ pub(crate) fn count_unread(fd: &OwnedFd) -> u64 {
     }
 }
 
+/// Lists the processes of the sandbox, except init and the caller.
+pub(crate) fn list_other_pids() -> impl Iterator<Item = libc::pid_t> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    pids.filter(|pid| *pid > 1 && *pid != std::process::id() as libc::pid_t)
+}
+
 /// Reads once. Returns 0 at the end, also if the end is an error, as for a closed terminal.
 pub(crate) fn read(fd: RawFd, buffer: &mut [u8]) -> io::Result<usize> {
     // SAFETY: the buffer is valid for its length.

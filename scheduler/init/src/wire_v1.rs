@@ -40,7 +40,10 @@ pub fn encode_request(request: &Request) -> Option<Vec<u8>> {
         Request::Describe { .. }
         | Request::ReadLog { .. }
         | Request::CountPause { .. }
-        | Request::ReadFreezes { .. } => return None,
+        | Request::ReadFreezes { .. }
+        | Request::ReadLongestFreeze
+        | Request::ForgetFreezes
+        | Request::ReadLongestHold { .. } => return None,
     };
     Some(fields.concat())
 }

@@ -217,11 +217,31 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
     if version >= Version::V0_6 {
         add_habits_of_docker(&mut script, seed);
     }
+    if version >= Version::V0_7 && !script.setup.is_mixed {
+        add_trainers(&mut script, seed);
+    }
     let setup = &mut script.setup;
     if version >= Version::V0_6 && setup.store_nodes == 0 && seed % 3 == 1 {
         setup.host_options.push("--replace-node-after=2s".into());
     }
     script
+}
+
+fn add_trainers(Script { setup, steps }: &mut Script, seed: u64) {
+    let random = &mut Random::new(seed.rotate_left(24) ^ 111);
+    if seed % 2 == 1 {
+        setup.host_options.push("--mask-cpu-wait=30".into());
+    }
+    for step in std::mem::take(steps) {
+        steps.push(step);
+        let is_fault = matches!(step.operation, Operation::Fault(_));
+        if random.one_in(if is_fault { 8 } else { 200 }) {
+            steps.push(Step {
+                operation: Operation::RestartTrainer,
+                ..step
+            });
+        }
+    }
 }
 
 fn add_habits_of_docker(Script { setup, steps }: &mut Script, seed: u64) {

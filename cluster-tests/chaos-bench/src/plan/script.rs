@@ -38,6 +38,7 @@ pub(crate) enum Version {
     V0_4,
     V0_5,
     V0_6,
+    V0_7,
 }
 
 impl Version {
@@ -47,7 +48,8 @@ impl Version {
             Some(..4) => Self::V0_3,
             Some(4) => Self::V0_4,
             Some(5) => Self::V0_5,
-            _ => Self::V0_6,
+            Some(6) => Self::V0_6,
+            _ => Self::V0_7,
         }
     }
 }
@@ -120,6 +122,8 @@ pub(crate) enum Operation {
     CreateSeries,
     /// Runs a command with `run -d`, a published port and `--rm`, and waits for its end.
     RunDetached,
+    /// Takes a new sandbox over, repeats a keyed request, and lets a fork inherit a mask.
+    RestartTrainer,
     /// Asks for ready instances of a checkpoint, which wait through the next steps.
     KeepReady,
     /// Forks a checkpoint and rolls back to it several times, if possible with ready instances.

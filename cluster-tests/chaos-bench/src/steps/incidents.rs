@@ -41,6 +41,10 @@ pub(super) fn check_result(
     Kind::WrongState.unless(!is_false_alarm, || describe("has lost no processes"))?;
     let is_undone = (turn.incidents.find(IncidentKind::Replay)).is_some_and(|replay| replay.masked);
     Kind::WrongState.unless(!is_undone, || describe("is not undone"))?;
+    if world.version >= Version::V0_7 && !world.setup.is_mixed {
+        let is_forgotten = tells_loss && turn.mask.find(IncidentKind::ProcessesLost).is_none();
+        Kind::WrongState.unless(!is_forgotten, || describe("lacks the loss in its mask"))?;
+    }
     check_failover(world, sandbox, turn)
 }
 

@@ -19,6 +19,7 @@ mod secret;
 pub(crate) mod store;
 mod teams;
 mod terminal;
+mod trainers;
 mod turns;
 mod volumes;
 
@@ -55,7 +56,11 @@ pub(crate) fn take_step(world: &mut World, step: Step) -> Checked<bool> {
     // A killed sandbox is neither paused nor running, and a backup would keep that.
     let needs_life = matches!(
         step.operation,
-        Operation::Pause | Operation::Backup | Operation::Drain | Operation::Overfill
+        Operation::Pause
+            | Operation::Backup
+            | Operation::Drain
+            | Operation::Overfill
+            | Operation::RestartTrainer
     );
     // Without any space on its host, a sandbox's write may fail halfway.
     let needs_space = step.operation != Operation::Turn(Action::Read);
@@ -175,6 +180,7 @@ fn dispatch(
         Operation::Pull => images::pull_image(world),
         Operation::Build => images::build_image(world),
         Operation::RunDetached => life::run_detached(world),
+        Operation::RestartTrainer => trainers::restart_trainer(world),
         Operation::CreateSeries => life::create_series(world),
         Operation::KeepReady => lend(world, place, ready::keep_ready),
         Operation::ReturnInSeries => lend(world, place, ready::return_in_series),

@@ -35,6 +35,9 @@ fn sandbox_row(s: &SandboxInfo) -> Vec<String> {
     if s.lacks_processes.is_some() {
         notes.push("processes not saved".to_owned());
     }
+    if s.mask.as_ref().is_some_and(|mask| !mask.is_empty()) {
+        notes.push("masked".to_owned());
+    }
     if let Some(why) = &s.stranded {
         notes.push(human::escape(why));
     } else if let (SandboxState::Dead, Some(death)) = (s.state, &s.last_death) {
@@ -111,6 +114,9 @@ pub(crate) fn describe(s: &SandboxInfo) -> String {
     }
     if let Some(why) = &s.lacks_processes {
         rows.push(("processes not saved", human::escape(why)));
+    }
+    for incident in s.mask.iter().flat_map(|mask| mask.iter()) {
+        rows.push(("masked", human::escape(&incident.message)));
     }
     if s.memory_limit_raised {
         let text = "raised until its restored processes fit";

@@ -470,6 +470,7 @@ impl Exec {
             self.ui.warn(&human::escape(what));
         }
         self.ui.tell_incidents(&turn.incidents);
+        self.ui.tell_mask(&turn.mask, &turn.incidents);
         if ended.status == ExitStatus::TimedOut {
             let after = self.request.timeout_ms.map_or(String::new(), |ms| {
                 format!(

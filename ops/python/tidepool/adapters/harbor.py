@@ -244,7 +244,7 @@ class TidepoolEnvironment(BaseEnvironment):
             max_output=MAX_OUTPUT_BYTES,
             **options,
         )
-        if result.incidents:
+        if result.incidents or result.mask:
             self._record_incidents()
         if result.timed_out:
             # The same error as in Harbor's Docker environment.

@@ -244,10 +244,10 @@ class TidepoolEnvironment(SandboxEnvironment):
                 )
         except InvalidError as error:
             return ExecResult(False, 126, "", str(error))
-        if result.incidents:
+        if incidents := (*result.mask, *result.incidents):
             # The store of a sample reaches its scorer and its log. It may have several sandboxes.
             earlier = parse_incidents(store().get("tidepool") or {})
-            store().set("tidepool", describe_incidents(merge_incidents(earlier, result.incidents)))
+            store().set("tidepool", describe_incidents(merge_incidents(earlier, incidents)))
         if result.timed_out:
             message = f"the command timed out after {timeout} seconds"
             raise SandboxTimeoutError(message, result.text + result.error_text, reason="command")

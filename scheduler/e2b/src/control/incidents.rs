@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tidepool_host_client::calls;
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::events::{EventRange, LoggedEvent};
-use tidepool_proto::api::{Incident, Incidents};
+use tidepool_proto::api::{Incident, Incidents, SandboxInfo};
 
 use crate::error::Result;
 use crate::gateway::Gateway;
@@ -54,9 +54,16 @@ fn parse_incident(event: &LoggedEvent) -> Option<Incident> {
     })
 }
 
-/// Adds the incidents to the description of a sandbox, if it has any.
-pub(super) fn add_incidents(mut document: Value, incidents: Option<&Incidents>) -> Value {
-    if let Some(incidents) = incidents {
+/// Adds the incidents to the description of a sandbox, if it has any. Its mask has those that the
+/// log may have lost.
+pub(super) fn add_incidents(
+    mut document: Value,
+    info: &SandboxInfo,
+    logged: &HashMap<SandboxId, Incidents>,
+) -> Value {
+    let lists = logged.get(&info.id).into_iter().chain(&info.mask);
+    let incidents = Incidents::from_iter(lists.flat_map(Incidents::iter).cloned());
+    if !incidents.is_empty() {
         document["metadata"][METADATA_KEY] = json!(incidents).to_string().into();
     }
     document

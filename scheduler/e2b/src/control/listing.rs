@@ -63,7 +63,7 @@ pub(super) async fn show_sandbox(sandbox: Sandbox) -> Result<Json<Value>> {
     let info = sandbox.read_info().await?;
     let incidents = read_incidents(&sandbox.gateway, Some(&sandbox.id)).await?;
     let document = describe_sandbox(&sandbox, &record, info.limits);
-    Ok(Json(add_incidents(document, incidents.get(&info.id))))
+    Ok(Json(add_incidents(document, &info, &incidents)))
 }
 
 pub(super) async fn list_sandboxes(
@@ -83,7 +83,7 @@ pub(super) async fn list_sandboxes(
             id: id.into(),
         };
         let document = describe_sandbox(&sandbox, record, infos[id].limits);
-        add_incidents(document, incidents.get(&infos[id].id))
+        add_incidents(document, infos[id], &incidents)
     }))
 }
 

@@ -8,7 +8,9 @@ use axum::body::Body;
 use axum::extract::{Path, Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use serde::Serialize;
 use tidepool_basics::tasks;
+use tidepool_host_client::REPLAYED;
 use tidepool_proto::api::files::{ChangeFiles, FileEvent, FileInfo, FileQuery};
 use tidepool_proto::api::groups::ServiceQuery;
 use tidepool_proto::api::{
@@ -23,7 +25,7 @@ use super::actor::Actor;
 use super::responses::{BYTES, Done, LINES, upgrade_to_tunnel};
 use crate::error::{HostError, Result, chain};
 use crate::host::Host;
-use crate::operations::files::Files;
+use crate::operations::files::{Changed, Files};
 use crate::operations::{background, lifecycle};
 use crate::sandbox::file_job::FileResult;
 use crate::sandbox::members::find_member;
@@ -55,6 +57,12 @@ pub(super) fn list_quiet_routes() -> OpenApiRouter<Arc<Host>> {
 fn find_files(host: Arc<Host>, name: &str, query: &FileQuery) -> Result<Files> {
     let (user, service) = (query.user.clone(), query.service.as_deref());
     Files::new(host, name, user, query.as_root, service)
+}
+
+impl<T: Serialize> IntoResponse for Changed<T> {
+    fn into_response(self) -> Response {
+        ([(REPLAYED, self.is_replayed.to_string())], Json(self.file)).into_response()
+    }
 }
 
 /// Runs a file request in a task of its own, so that a client that leaves cuts no turn short.
@@ -155,7 +163,7 @@ async fn write_file(
     content: Body,
 ) -> Result<Response> {
     let files = find_files(host, &name, &query)?;
-    answer_files(async move { files.write_content(&query, content).await.map(Json) }).await
+    answer_files(async move { files.write_content(&query, content).await }).await
 }
 
 /// Makes a directory, moves or removes, as one turn.
@@ -178,7 +186,7 @@ async fn change_files(
         request.service.as_deref(),
     )?;
     let (change, key) = (request.change, request.key);
-    answer_files(async move { files.apply_change(&change, key).await.map(Json) }).await
+    answer_files(async move { files.apply_change(&change, key).await }).await
 }
 
 /// Opens a TCP stream to a port on the sandbox's loopback.

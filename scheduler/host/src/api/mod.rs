@@ -18,10 +18,12 @@ pub mod e2b;
 mod egress;
 mod events;
 mod forks;
+mod handles;
 mod health;
 mod hosts;
 mod images;
 mod inside;
+mod keyed_requests;
 mod labels;
 mod lifetimes;
 mod logs;
@@ -103,6 +105,8 @@ pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
         .merge_from(sandboxes::list_waking_routes().into_openapi())
         .merge_from(forks::list_merging_routes().into_openapi())
         .merge_from(sleep::list_routes().into_openapi())
+        .merge_from(handles::list_quiet_routes().into_openapi())
+        .merge_from(handles::list_waking_routes().into_openapi())
         .merge_from(resize::list_routes().into_openapi())
         .merge_from(logs::list_routes().into_openapi())
         .merge_from(inside::list_quiet_routes().into_openapi())
@@ -126,6 +130,8 @@ fn router(daemon: Arc<Daemon>) -> Router {
     let to_waiting = from_fn_with_state(host.clone(), forward_to_running_or_waiting);
     let awake = from_fn_with_state(host.clone(), sleep::keep_awake);
     let awake_to_merge = from_fn_with_state(host.clone(), sleep::keep_awake_to_merge);
+    let handle = from_fn_with_state(host.clone(), handles::serve_handle);
+    let once = from_fn_with_state(host.clone(), keyed_requests::answer_once);
     let of_holder = sandboxes::list_waking_routes()
         .route_layer(awake.clone())
         .merge(forks::list_merging_routes().route_layer(awake_to_merge))
@@ -135,14 +141,18 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .merge(sandboxes::list_forwarded_routes());
     let of_running = inside::list_routes()
         .merge(egress::list_running_routes())
+        .merge(handles::list_waking_routes())
         .route_layer(awake)
         .merge(resize::list_routes())
         .merge(sleep::list_routes());
+    let quiet = inside::list_quiet_routes()
+        .route_layer(handle.clone())
+        .merge(handles::list_quiet_routes());
     let operator = OperatorClient(daemon.require_operator().ok().cloned());
     let of_host = sandboxes::list_own_routes()
         .layer(Extension(operator))
         .merge(labels::list_routes())
-        .merge(lifetimes::list_routes())
+        .merge(lifetimes::list_routes().route_layer(handle.clone()))
         .merge(events::list_routes())
         .merge(images::list_routes())
         .merge(volumes::build_router(&host))
@@ -150,9 +160,10 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .merge(egress::list_own_routes())
         .merge(builds::list_routes())
         .merge(compose::list_routes())
-        .merge(of_holder.route_layer(to_holder))
-        .merge(inside::list_quiet_routes().route_layer(to_waiting))
-        .merge(of_running.route_layer(to_running));
+        .merge(of_holder.route_layer(handle.clone()).route_layer(to_holder))
+        .merge(quiet.route_layer(to_waiting))
+        .merge(of_running.route_layer(handle).route_layer(to_running))
+        .route_layer(once);
     let routes = Router::from(of_daemon.with_state::<()>(daemon))
         .merge(of_host.with_state::<()>(host.clone()))
         .route("/v1/openapi.json", get(read_openapi))

@@ -112,7 +112,7 @@ where
     stream_events(rx)
 }
 
-fn encode_line(event: &impl Serialize) -> Bytes {
+pub(super) fn encode_line(event: &impl Serialize) -> Bytes {
     let mut json = serde_json::to_vec(event).expect("API types have only text keys");
     json.push(b'\n');
     json.into()

@@ -23,6 +23,7 @@ use utoipa_axum::routes;
 
 use super::actor::Actor;
 use super::creation;
+use super::handles::read_owner;
 use super::labels::OperatorClient;
 use super::responses::{BYTES, Done, LINES, MAX_CREATION, stream_events, stream_work};
 use super::strict::Checked;
@@ -33,6 +34,8 @@ use crate::error::{HostError, Result};
 use crate::host::{Host, listing};
 use crate::membership::peers::FORWARDED;
 use crate::operations::egress::add_waiting_writes;
+use crate::operations::masks::{complete_mask, is_masked_at_end};
+use crate::operations::owners::check_owner;
 use crate::operations::present::Access;
 use crate::operations::restore::Restore;
 use crate::operations::salvage::salvage_sandbox;
@@ -201,6 +204,9 @@ async fn show_sandbox(
     Path(name): Path<String>,
 ) -> Result<Json<SandboxInfo>> {
     let mut info = host.locator().show_sandbox(&name).await?;
+    if let Err(error) = complete_mask(&host, &mut info).await {
+        tracing::warn!(sandbox = %info.name, %error, "cannot read a mask");
+    }
     add_waiting_writes(&host, &mut info).await;
     mark_lost_volumes(&host, &mut info).await;
     Ok(Json(info))
@@ -257,9 +263,14 @@ async fn remove_sandbox(
     // In a task: a client that goes away must not leave a sandbox half removed.
     let removal = async move {
         let sandbox = host.sandboxes.find(&name)?;
+        let event = match q.forget {
+            true => (actor.changed("removed", &sandbox))
+                .labelled(sandbox.list_event_labels())
+                .with_optional("masked", is_masked_at_end(&host, &sandbox).await),
+            false => actor.changed("stopped", &sandbox),
+        };
         lifecycle::remove_sandbox(&host, &name, q.forget).await?;
-        let verb = if q.forget { "removed" } else { "stopped" };
-        host.events.record(actor.changed(verb, &sandbox)).await;
+        host.events.record(event).await;
         Ok(Done)
     };
     tasks::spawn(removal).await?
@@ -330,9 +341,13 @@ async fn run_exec(
     let (tx, rx) = mpsc::channel::<ExecEvent>(QUEUED_EVENTS);
     if host.membership.is_none() || headers.contains_key(FORWARDED) {
         let sandbox = host.locator().find_here(&name).await?;
+        if let Some(owner) = read_owner(&headers) {
+            check_owner(&host, &sandbox, &owner).await?;
+        }
         tasks::spawn(exec::run_exec(host, sandbox, request, tx));
     } else {
-        tasks::spawn(ExecRelay::new(host, name, request, tx).run());
+        let relay = ExecRelay::new(host, name, request, tx);
+        tasks::spawn(relay.for_owner(read_owner(&headers)).run());
     }
     Ok(stream_events(rx))
 }

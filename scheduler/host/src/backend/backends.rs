@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidepool_proto::api::{HostStatus, Isolation, ShortcutStatus};
+use tidepool_proto::api::{HostStatus, Incident, Isolation, ShortcutStatus};
 use tidepool_runtime::{ProcessorShares, Resources, SandboxName, SandboxSpec};
 
 use crate::backend::{Backend, EndCauses};
@@ -144,17 +144,35 @@ impl Backends {
         for backend in self.list() {
             backend.start_maintenance();
         }
+    }
+
+    /// Shares the CPUs among all instances from now on, and reports the waits that mask.
+    pub(crate) fn start_sharing_cpus(
+        &self,
+        max_wait_percent: u8,
+        report: impl Fn(SandboxName, Incident) + Send + 'static,
+    ) {
         // An update blocks, so it has a thread. Threads outlive the tasks, so this one ends itself.
         let owner = Arc::downgrade(&self.resources);
-        let mut shares = ProcessorShares::new(Resources::clone(&self.resources));
+        let mut shares = ProcessorShares::new(Resources::clone(&self.resources), max_wait_percent);
         std::thread::spawn(move || {
             while owner.strong_count() > 0 {
                 if let Err(e) = shares.update() {
                     tracing::debug!(error = %e, "cannot share the processors");
                 }
+                for (name, incident) in shares.take_incidents() {
+                    report(name, incident);
+                }
                 std::thread::sleep(SHARE_INTERVAL);
             }
         });
+    }
+
+    /// See [`Backend::watch_full_disks`].
+    pub(crate) fn watch_full_disks(&self, is_wanted: bool) {
+        for backend in self.list() {
+            backend.watch_full_disks(is_wanted);
+        }
     }
 
     /// Cleans up at the daemon's end. Instances run on.

@@ -136,6 +136,8 @@ pub(crate) struct Capture {
     pub(crate) happened: Vec<String>,
     /// State that a restore loses, such as connections to other hosts.
     pub(crate) not_covered: Vec<String>,
+    /// The connections to other hosts, each as `LOCAL to REMOTE`.
+    pub(crate) connections: Vec<String>,
     /// Directories whose files are only in the process image.
     pub(crate) beside_tree: Vec<String>,
 }

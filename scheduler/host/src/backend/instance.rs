@@ -69,6 +69,12 @@ pub(crate) trait Instance: Send + Sync {
     /// Reads how many more bytes its files may take.
     async fn read_free_bytes(&self) -> Result<u64>;
 
+    /// Returns whether its disk has less room than its limit, and a write has failed there since
+    /// the last call. With `counts_full`, a disk that is full now counts too. Blocks.
+    fn has_met_full_disk(&self, _counts_full: bool) -> bool {
+        false
+    }
+
     /// Gives it the limits of memory, processes and CPU time that `spec` has.
     async fn change_limits(&self, spec: &SandboxSpec) -> Result<()>;
 

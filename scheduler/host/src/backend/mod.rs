@@ -131,6 +131,9 @@ pub(crate) trait Backend: Send + Sync {
     /// Starts its background work, once its instances are adopted.
     fn start_maintenance(&self) {}
 
+    /// Says whether a disk may fill below its limit, for `Instance::has_met_full_disk`. Blocks.
+    fn watch_full_disks(&self, _is_wanted: bool) {}
+
     /// Cleans up at the daemon's end. Instances run on.
     async fn close(&self) {}
 }
@@ -210,6 +213,8 @@ pub(crate) struct Started {
     pub(crate) programs_at_risk: Option<String>,
     /// The restored programs that may draw the random numbers of another instance.
     pub(crate) random_risk: Option<String>,
+    /// The restored programs that depend on the start times of processes.
+    pub(crate) start_time_users: Option<String>,
 }
 
 /// The result of looking for an instance of an earlier daemon.

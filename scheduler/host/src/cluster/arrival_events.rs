@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use tidepool_proto::HostId;
-use tidepool_proto::api::{Arrival, Incident, RestoreInfo};
+use tidepool_proto::api::{Arrival, RestoreInfo};
 use tidepool_proto::hosts::Assignment;
+use tidepool_proto::mask::Disturbance;
 
 use crate::error::HostError;
 use crate::events::NewEvent;
@@ -57,7 +58,8 @@ impl<'a> ArrivalEvents<'a> {
 
     pub(super) fn find_occasion(&self) -> Occasion {
         if self.is_failover {
-            Occasion::Setback(Incident::of_failover(&self.assignment.reason))
+            let why = &self.assignment.reason;
+            Occasion::Setback(Disturbance::Failover { why }.judge())
         } else if self.is_return {
             Occasion::Return
         } else {

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tidepool_basics::tasks;
-use tidepool_host_client::calls;
-use tidepool_proto::api::{ExecEvent, ExecRequest};
+use tidepool_host_client::{OWNER, calls};
+use tidepool_proto::api::{ExecEvent, ExecRequest, Incident, Incidents};
 use tidepool_proto::exec_output::OutputRelay;
 use tidepool_proto::{ErrorKind, ErrorReason};
 use tokio::sync::mpsc;
@@ -21,7 +21,9 @@ use crate::host::Host;
 use crate::host::locator::{Location, RemoteSandbox, blames_request};
 use crate::membership::Membership;
 use crate::operations::exec::run_exec;
-use crate::progress::QUEUED_EVENTS;
+use crate::operations::masks::add_to_mask;
+use crate::operations::owners::check_owner;
+use crate::progress::{QUEUED_EVENTS, Reporter};
 use crate::sandbox::Sandbox;
 
 /// How long a command waits for a host that can run its sandbox.
@@ -37,6 +39,8 @@ pub(crate) struct ExecRelay {
     request: ExecRequest,
     tx: mpsc::Sender<ExecEvent>,
     output: OutputRelay,
+    /// The owner that the client knows.
+    owner: Option<String>,
 }
 
 /// The outcome of one attempt to run the command. Final errors are returned as `Err` instead.
@@ -62,7 +66,12 @@ impl ExecRelay {
             request,
             tx,
             output: OutputRelay::default(),
+            owner: None,
         }
+    }
+
+    pub(crate) fn for_owner(self, owner: Option<String>) -> Self {
+        Self { owner, ..self }
     }
 
     /// Sends events until the command has ended, on whichever host.
@@ -109,6 +118,9 @@ impl ExecRelay {
     }
 
     async fn run_here(&mut self, sandbox: Arc<Sandbox>) -> Result<Attempt> {
+        if let Some(owner) = &self.owner {
+            check_owner(&self.host, &sandbox, owner).await?;
+        }
         let (tx, mut events) = mpsc::channel(QUEUED_EVENTS);
         let (host, request) = (self.host.clone(), self.request.clone());
         tasks::spawn(run_exec(host, sandbox, request, tx));
@@ -139,8 +151,10 @@ impl ExecRelay {
         remote: &RemoteSandbox,
     ) -> Result<Attempt> {
         let call = calls::run_exec(&remote.id.to_string(), &self.request);
+        let headers = Vec::from_iter(self.owner.as_deref().map(|owner| (OWNER, owner)));
+        let report = Reporter::silent();
         let response = tokio::select! {
-            response = membership.peers.ask(remote.addr, call) => response,
+            response = membership.peers.follow(remote.addr, call, &headers, &report) => response,
             // A host whose disk hangs may take the request and never respond.
             moved = wait_for_departure(&self.host, remote) => Err(moved),
         };
@@ -189,20 +203,51 @@ impl ExecRelay {
     /// Passes an event to the client. Returns whether to stop: it was the last, or nobody listens.
     async fn pass_on(&mut self, event: ExecEvent) -> bool {
         let is_last = matches!(event, ExecEvent::Exit { .. });
-        let events = self.output.pass(event);
-        if let Some(incident) = self.output.find_second_run().filter(|_| is_last)
-            && let Ok(sandbox) = self.host.sandboxes.find(&self.sandbox)
+        let mut events = self.output.pass(event);
+        if let Some(incident) = self.output.find_second_run()
+            && let Some(ExecEvent::Exit { turn, .. }) = events.last_mut()
+            && let Some(mask) = self.note_second_run(incident).await
         {
-            (self
-                .host
-                .events
-                .record(sandbox.describe_incident(&incident)))
-            .await;
+            turn.mask = mask;
         }
         for new in events {
             let _ = self.tx.send(new).await;
         }
         is_last || self.tx.is_closed()
+    }
+
+    /// Logs a second run. If the second run masks, returns the sandbox's new mask.
+    async fn note_second_run(&self, incident: Incident) -> Option<Incidents> {
+        if incident.masked {
+            match self.mask_sandbox(incident.clone()).await {
+                Ok(mask) => return Some(mask),
+                // The client sees that the mask lacks the incident, and can try again.
+                Err(error) => tracing::warn!(sandbox = self.sandbox, %error, "cannot add a mask"),
+            }
+        }
+        let sandbox = self.host.sandboxes.find(&self.sandbox).ok()?;
+        (self
+            .host
+            .events
+            .record(sandbox.describe_incident(&incident)))
+        .await;
+        None
+    }
+
+    async fn mask_sandbox(&self, incident: Incident) -> Result<Incidents> {
+        let host = &self.host;
+        let location = host.locator().locate_sandbox(&self.sandbox).await?;
+        match (location, &host.membership) {
+            (Location::Here(sandbox), _) => add_to_mask(host, &sandbox, incident).await,
+            (Location::At(remote), Some(membership)) => {
+                let call = calls::add_to_mask(&remote.id.to_string(), &incident);
+                tokio::select! {
+                    mask = membership.peers.ask(remote.addr, call) => mask,
+                    moved = wait_for_departure(host, &remote) => Err(moved),
+                }
+            }
+            (elsewhere, _) => Err(elsewhere.describe(&self.sandbox)),
+        }
     }
 
     /// Finds the reason for the error of an older host, which sends none.

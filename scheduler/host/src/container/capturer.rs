@@ -84,6 +84,7 @@ impl ContainerCapturer {
         let mut reasons = capture.reasons.clone();
         let mut happened = Vec::new();
         let mut not_covered = Vec::new();
+        let mut connections = Vec::new();
         for (position, seen) in capture.look.members.iter().enumerate() {
             let label = |line: &String| layout.label_line(position, line.clone());
             let differs = seen.differs.as_deref().unwrap_or_default();
@@ -91,6 +92,7 @@ impl ContainerCapturer {
             happened.extend(seen.happened.iter().chain(differs).map(label));
             for connection in &seen.around.outside {
                 if !(layout.group.iter()).any(|plan| ends_inside(&plan.group, connection)) {
+                    connections.push(connection.clone());
                     not_covered.push(label(&format!(
                         "connection {connection}: closed by a restore"
                     )));
@@ -123,6 +125,7 @@ impl ContainerCapturer {
             reasons,
             happened,
             not_covered,
+            connections,
             beside_tree: Vec::new(),
         }
     }

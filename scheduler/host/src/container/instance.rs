@@ -2,7 +2,7 @@
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use futures::future::select_all;
@@ -10,6 +10,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tidepool_basics::tasks;
 use tidepool_fs::ChunkSource;
 use tidepool_fs::restore::apply_edits;
+use tidepool_inspector::{Inspector, SandboxSlot};
 use tidepool_proto::api::SandboxUsage;
 use tidepool_runtime::{
     Containers, Router, SandboxName, SandboxSpec, Traffic, count_unread_bytes, signs_of_life,
@@ -34,6 +35,8 @@ pub(super) struct ContainerInstance {
     claim: SandboxName,
     dir: SandboxDir,
     layout: Layout,
+    inspector: Weak<Inspector>,
+    slots: Vec<SandboxSlot>,
     members: Vec<Member>,
     containers: Vec<Arc<Container>>,
     /// The inits, if there are several. Unlike pids, these cannot lead to a later instance.
@@ -55,6 +58,8 @@ impl ContainerInstance {
             claim: observed.claim.clone(),
             dir: observed.files.dir.clone(),
             layout: observed.layout.clone(),
+            inspector: Arc::downgrade(&observed.host.inspector),
+            slots: observed.members.iter().map(|own| own.slot).collect(),
             inits: several.filter_map(open_init).collect(),
             members,
             containers,
@@ -178,6 +183,18 @@ impl Instance for ContainerInstance {
         let disk = rustix::fs::statvfs(self.dir.upper());
         let disk = disk.context("reading the sandbox's free space")?;
         Ok(disk.f_bavail * disk.f_frsize)
+    }
+
+    fn has_met_full_disk(&self, counts_full: bool) -> bool {
+        let mut has_failed = false;
+        if let Some(inspector) = self.inspector.upgrade() {
+            for slot in &self.slots {
+                has_failed |= inspector.take_lack_of_space(*slot);
+            }
+        }
+        let usage = (has_failed || counts_full).then(|| self.dir.disk().read_usage());
+        let usage = usage.and_then(|usage| usage.ok().flatten());
+        usage.is_some_and(|usage| usage.is_squeezed() && (has_failed || usage.is_full()))
     }
 
     async fn change_limits(&self, spec: &SandboxSpec) -> Result<()> {

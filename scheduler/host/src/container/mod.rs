@@ -179,6 +179,12 @@ impl Backend for ContainerBackend {
         maintenance::start_maintenance(&self.0);
     }
 
+    fn watch_full_disks(&self, is_wanted: bool) {
+        if let Err(error) = self.0.inspector.watch_lack_of_space(is_wanted) {
+            tracing::debug!(%error, "cannot watch writes fail for lack of space");
+        }
+    }
+
     async fn close(&self) {
         self.0.close_spares().await;
         self.0.memory.dumps.close();

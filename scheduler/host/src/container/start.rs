@@ -4,6 +4,7 @@
 //! failure, the caller destroys the claim, and its members with it.
 
 use std::sync::Arc;
+use tidepool_runtime::RestoreWarnings;
 
 use futures::future::join_all;
 use serde::Deserialize;
@@ -102,9 +103,14 @@ impl<'a> Starter<'a> {
         observed.files.search_early_changes(files.stamps.clone());
         let members = observed.members.iter();
         let warnings = members.map(|member| self.host.runtime.read_restore_warnings(&member.name));
-        let (lost, at_risk, random): (Vec<_>, Vec<_>, Vec<_>) = warnings
-            .map(|own| (own.lost_identities, own.programs_at_risk, own.random_risk))
-            .collect();
+        let mut warnings = Vec::from_iter(warnings);
+        let mut take = |field: fn(&mut RestoreWarnings) -> &mut Option<String>| {
+            Vec::from_iter(warnings.iter_mut().map(|own| field(own).take()))
+        };
+        let lost = take(|own| &mut own.lost_identities);
+        let at_risk = take(|own| &mut own.programs_at_risk);
+        let random = take(|own| &mut own.random_risk);
+        let start_times = take(|own| &mut own.start_time_users);
         let at_risk = match has_processes {
             true => at_risk,
             false => Vec::from_iter(starters.iter().map(|own| own.member.lacking.clone())),
@@ -114,6 +120,7 @@ impl<'a> Starter<'a> {
             identity_lost: lost.filter(|_| has_processes),
             programs_at_risk: self.layout.join_lines(at_risk.into_iter()),
             random_risk: (self.layout.join_lines(random.into_iter())).filter(|_| has_processes),
+            start_time_users: self.layout.join_lines(start_times.into_iter()),
             ..self.hand_over(&starters, observed)?
         })
     }
@@ -283,6 +290,7 @@ impl<'a> Starter<'a> {
             identity_lost: None,
             programs_at_risk: None,
             random_risk: None,
+            start_time_users: None,
         })
     }
 }

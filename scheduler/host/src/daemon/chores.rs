@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tidepool_basics::tasks;
 
+use super::cpu_shares::start_sharing_cpus;
 use super::expiry::keep_expiring;
 use super::idle_sandboxes::keep_finding_idle;
 use super::images::{keep_evicting_images, keep_removing_layers};
@@ -38,6 +39,7 @@ pub(super) fn start_chores(host: &Arc<Host>) {
     tasks::spawn(keep_removing_layers(host.clone()));
     tasks::spawn(host.start_trials.clone().keep_trying());
     tasks::spawn(return_freed_memory());
+    start_sharing_cpus(host);
     host.backends.start_maintenance();
 }
 

@@ -10,7 +10,7 @@ use tidepool_scheduler_core::idleness::{Counters, is_idle};
 
 use crate::events::NewEvent;
 use crate::host::Host;
-use crate::operations::sleep::fall_asleep;
+use crate::operations::sleep::{SleepCause, fall_asleep};
 use crate::sandbox::Sandbox;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -76,7 +76,7 @@ async fn follow_lull(
         return Some(next);
     };
     let name = &sandbox.record.name;
-    match fall_asleep(host, sandbox, unused, Some(lull.since)).await {
+    match fall_asleep(host, sandbox, unused, SleepCause::IdleSince(lull.since)).await {
         Ok(true) => {}
         Ok(false) => return None,
         Err(error) => {

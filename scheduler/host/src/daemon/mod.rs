@@ -2,6 +2,7 @@
 
 pub mod architecture;
 mod chores;
+mod cpu_shares;
 mod expiry;
 pub(crate) mod health;
 mod idle_sandboxes;

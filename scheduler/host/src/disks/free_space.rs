@@ -8,7 +8,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -42,6 +42,11 @@ const LONGEST_DIVISION_TIME: Duration = Duration::from_secs(10);
 /// A division ends early once this part of its free space is gone: a sixteenth.
 const DIVISION_DROP: u64 = 16;
 
+/// A disk whose room ends so close to its limit has reached that limit.
+const LIMIT_SLACK: u64 = 1 << 20;
+/// A write may fail although a few blocks are left.
+const FULL_ROOM: u64 = 16 * BLOCK;
+
 /// The free space of one file system.
 #[derive(Debug)]
 pub struct DiskSpace {
@@ -57,6 +62,8 @@ pub struct DiskSpace {
     term: Mutex<Option<(Instant, u64)>>,
     /// The bytes that those disks had taken, and that the host's disk did not have yet.
     unwritten: AtomicU64,
+    /// The last division has given a disk less room than its limit.
+    is_squeezing: AtomicBool,
 }
 
 /// The result of the last [`DiskSpace::share`].
@@ -133,6 +140,7 @@ impl DiskSpace {
             division: Mutex::default(),
             term: Mutex::default(),
             unwritten: AtomicU64::new(0),
+            is_squeezing: AtomicBool::new(false),
         }
     }
 
@@ -182,6 +190,11 @@ impl DiskSpace {
     /// Returns the part of the free space that sandboxes have reserved or are about to write.
     pub(crate) fn count_unwritten(&self) -> u64 {
         self.unwritten.load(Relaxed)
+    }
+
+    /// Returns whether a disk may fill below its limit.
+    pub(crate) fn is_squeezing(&self) -> bool {
+        self.is_squeezing.load(Relaxed)
     }
 
     fn is_small(&self, bytes: u64) -> bool {
@@ -288,6 +301,10 @@ impl DiskSpace {
         let Some(room) = usage.and_then(|usage| division.spare.take(usage.count_charge())) else {
             return false;
         };
+        // A division begins the watch for disks that fill below their limits.
+        if !self.is_squeezing() && usage.is_some_and(|usage| usage.is_squeezed_by(room)) {
+            return false;
+        }
         let is_set = disk.set_room(room / BLOCK * BLOCK).is_ok();
         division.admitted.push(disk);
         is_set
@@ -330,6 +347,8 @@ impl DiskSpace {
         // Deleted files keep their space on the host until a trim. Trim sooner if space is short.
         let trim_above = (free / 4).clamp(LEAST_TRIM_BYTES, TRIM_BYTES);
         let mut changes: Vec<_> = shared.iter().zip(rooms).collect();
+        let is_squeezing = (changes.iter()).any(|((_, usage), room)| usage.is_squeezed_by(*room));
+        self.is_squeezing.store(is_squeezing, Relaxed);
         // Shrink rooms before growing others (`false` sorts first), so no space is given out twice.
         changes.sort_by_key(|((_, usage), room)| *room > usage.room);
         for ((disk, usage), room) in changes {
@@ -342,6 +361,19 @@ impl DiskSpace {
 }
 
 impl DiskUsage {
+    /// Returns whether the host lets the disk fill below its limit.
+    pub(crate) fn is_squeezed(&self) -> bool {
+        self.is_squeezed_by(self.room)
+    }
+
+    fn is_squeezed_by(&self, room: u64) -> bool {
+        self.used + room + LIMIT_SLACK < self.limit
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.room < FULL_ROOM
+    }
+
     /// Bytes that programs have written or reserved, and that the host's disk does not have yet.
     fn count_unwritten(&self) -> u64 {
         // The difference is too low once programs have deleted or overwritten files of the base.

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use tidepool_basics::tasks;
 use tidepool_proto::manifest::Manifest;
@@ -285,6 +286,7 @@ impl Launcher {
             lacks_user_namespace: false,
             has_second_name: sandbox.has_second_name(),
             untold: Default::default(),
+            mask: Default::default(),
         }
     }
 
@@ -317,6 +319,8 @@ impl Launcher {
     ) -> Result<RunningSandbox> {
         let instance = started.instance;
         local.pristine = started.pristine;
+        // Those reports are about an earlier instance.
+        *sandbox.reported.lock() = Default::default();
         let keys = &self.context.store.used_keys;
         let proxy = RunningProxy::start(&self.context, sandbox, &instance).await?;
         let parts = (&local, proxy.as_ref());
@@ -337,6 +341,8 @@ impl Launcher {
             are_jobs_unlisted: false,
             seen_shortages: self.context.room.count_shortages(),
             seen_limit_hits: 0,
+            freezes_read_at: (past.checkpoint.is_none() && !past.is_adopted).then(Instant::now),
+            start_time_users: started.start_time_users,
             _pause_mark: None,
             init: find_member(&*instance, None).init.clone(),
             instance,

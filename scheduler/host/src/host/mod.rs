@@ -29,6 +29,7 @@ use std::sync::atomic::AtomicBool;
 use tidepool_basics::tasks;
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::SandboxState;
+use tidepool_proto::mask::Disturbance;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::context::HostContext;
@@ -142,7 +143,25 @@ impl Host {
         sandboxes.retain(|s| s.noted_state() != SandboxState::Starting);
         let mut disks = self.disks.list_builds();
         disks.extend(sandboxes.iter().map(|s| s.dir.disk()));
-        let space = self.disks.space.clone();
-        tasks::spawn_blocking(move || space.share(&disks)).await?
+        let context: Arc<HostContext> = (**self).clone();
+        let (full, shared) = tasks::spawn_blocking({
+            let context = context.clone();
+            move || {
+                let space = &context.disks.space;
+                // This comes first: a disk that gets its whole room again hides the cause.
+                sandboxes.retain(|sandbox| {
+                    let instance = sandbox.instance().filter(|_| space.is_squeezing());
+                    instance.is_some_and(|instance| instance.has_met_full_disk(false))
+                });
+                let shared = space.share(&disks);
+                context.backends.watch_full_disks(space.is_squeezing());
+                (sandboxes, shared)
+            }
+        })
+        .await?;
+        for sandbox in full {
+            sandbox.report_incident(&context, Disturbance::FullDisk.judge());
+        }
+        shared
     }
 }

@@ -211,6 +211,8 @@ fn build_record(
         unsealed_turns: None,
         pause: None,
         asleep_since_ms: None,
+        is_sleep_unasked: false,
+        owner: None,
         sleep_after_s: request.sleep_after_s,
         lifetime,
         has_expired: false,

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use tidepool_basics::tasks;
 use tidepool_proto::api::*;
+use tidepool_proto::mask::Disturbance;
 use tidepool_proto::{ErrorKind, SandboxId};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -74,9 +75,12 @@ pub(crate) async fn handle_death(host: &Host, sandbox: &Arc<Sandbox>, state: &mu
 /// `is_harmed` says that the host's lack of memory has killed the sandbox.
 fn explain_death(sandbox: &Sandbox, is_harmed: bool) -> Occasion {
     match sandbox.info().last_death.map(|death| death.reason) {
-        _ if is_harmed => Occasion::Setback(Incident::of_memory_kill()),
+        _ if is_harmed => Occasion::Setback(Disturbance::MemoryKill.judge()),
         Some(DeathReason::OutOfMemory) => Occasion::Plan,
-        Some(_) => Occasion::Setback(Incident::of_failover("its disk or its memory has failed")),
+        Some(_) => {
+            let why = "its disk or its memory has failed";
+            Occasion::Setback(Disturbance::Failover { why }.judge())
+        }
         None => Occasion::Return,
     }
 }

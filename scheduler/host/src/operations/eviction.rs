@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tidepool_basics::tasks;
-use tidepool_proto::api::{Incident, SandboxState};
+use tidepool_proto::api::SandboxState;
+use tidepool_proto::mask::Disturbance;
 use tidepool_proto::turn::Verdict;
 use tokio_util::sync::CancellationToken;
 
@@ -22,7 +23,7 @@ use crate::operations::give_up::{
     Processes, finish_model_requests, keep_instance, note_cut_requests, note_trouble,
     save_instance, thaw_instance,
 };
-use crate::operations::sleep::fall_asleep;
+use crate::operations::sleep::{SleepCause, fall_asleep};
 use crate::sandbox::{Sandbox, TurnState};
 use crate::turn::oom_kills::is_harmed_by_shortage;
 use crate::turn::record::build_host_record;
@@ -75,7 +76,9 @@ pub(crate) async fn evict_sandbox(host: Arc<Host>, sandbox: Arc<Sandbox>) -> boo
 async fn put_to_sleep(host: &Host, sandbox: &Sandbox) -> Result<()> {
     let unused = sandbox.sleep.lock_if_unused();
     let unused = unused.ok_or_else(|| HostError::conflict("a request uses it"))?;
-    fall_asleep(host, sandbox, unused, None).await.map(drop)
+    fall_asleep(host, sandbox, unused, SleepCause::Pressure)
+        .await
+        .map(drop)
 }
 
 async fn save_and_park(host: &Host, membership: &Membership, sandbox: &Sandbox) -> Result<()> {
@@ -130,7 +133,7 @@ pub(crate) async fn rescue_sandbox(host: Arc<Host>, sandbox: Arc<Sandbox>) {
     let what = format!("goes on from turn {}", state.turn);
     let why = "its host ran out of memory before it could evict a sandbox";
     note_trouble(&host, &sandbox, "sandbox.unsaved", &what, why);
-    sandbox.note_incident(&host, &mut state, Incident::of_memory_kill());
+    sandbox.note_incident(&host, &mut state, Disturbance::MemoryKill.judge());
     if let Err(error) = commit_incidents(&host, &sandbox, &mut state).await {
         tracing::warn!(sandbox = %sandbox.record.name, %error, "cannot record a kill");
     }

@@ -47,6 +47,19 @@ pub(crate) struct Files {
     service: Option<String>,
 }
 
+/// The result of a change.
+pub(crate) struct Changed<T> {
+    pub(crate) file: T,
+    /// An earlier request with the same key has made the change.
+    pub(crate) is_replayed: bool,
+}
+
+impl<T> Changed<T> {
+    fn new(file: T, is_replayed: bool) -> Self {
+        Self { file, is_replayed }
+    }
+}
+
 impl Files {
     pub(crate) fn new(
         host: Arc<Host>,
@@ -97,7 +110,7 @@ impl Files {
         &self,
         query: &FileQuery,
         mut content: Body,
-    ) -> FileResult<FileInfo> {
+    ) -> FileResult<Changed<FileInfo>> {
         if query.archive && (self.as_root || query.metadata.is_some()) {
             return Err(HostError::invalid("an archive takes neither as_root nor metadata").into());
         }
@@ -127,7 +140,10 @@ impl Files {
             // A repeated request writes nothing. `None` discards the upload.
             check_content(&first, &send_content(content, None, query).await?)?;
             note_replayed_change(&self.host, &self.sandbox, &first).await?;
-            return self.describe_path(&query.path).await;
+            return Ok(Changed::new(
+                self.describe_written(&query.path).await?,
+                true,
+            ));
         }
         let mode = query.mode.map(|mode| mode.to_string());
         let mut arguments = vec![operation, &query.path];
@@ -142,7 +158,7 @@ impl Files {
         let (digest, written) = tokio::try_join!(sent, async { Ok(read_document(job).await) })?;
         let written = written?;
         if query.defer {
-            return Ok(written);
+            return Ok(Changed::new(written, false));
         }
 
         let TurnGuard { state, boundary } = &mut self.sandbox.begin_turn().await;
@@ -150,14 +166,33 @@ impl Files {
         // The same request may have come twice.
         if let Some(first) = self.find_committed(&turn).await? {
             check_content(&first, &digest)?;
-            return Ok(written);
+            return Ok(Changed::new(written, false));
         }
         turn.content = Some(digest).filter(|_| !query.key.is_empty());
         self.sandbox
             .turns(&self.host)
             .end_turn(state, turn, Some(boundary))
             .await?;
-        Ok(written)
+        Ok(Changed::new(written, false))
+    }
+
+    /// Describes the file of a repeated write as it is now. Later commands may have removed it.
+    async fn describe_written(&self, path: &str) -> FileResult<FileInfo> {
+        match self.describe_path(path).await {
+            Err(e) if e.errno.is_some() => Ok(FileInfo {
+                path: path.to_owned(),
+                kind: FileKind::Other,
+                bytes: 0,
+                mode: 0,
+                owner: String::new(),
+                group: String::new(),
+                modified_ms: 0,
+                link: None,
+                target: None,
+                metadata: None,
+            }),
+            described => described,
+        }
     }
 
     async fn find_committed(&self, turn: &FinishedCommand) -> Result<Option<TurnRecord>> {
@@ -183,7 +218,7 @@ impl Files {
         self,
         change: &FileChange,
         key: String,
-    ) -> FileResult<Option<FileInfo>> {
+    ) -> FileResult<Changed<Option<FileInfo>>> {
         let arguments: Vec<&str> = match change {
             FileChange::MakeDir { path } => vec!["mkdir", path],
             FileChange::Move { path, to } => vec!["move", path, to],
@@ -216,7 +251,7 @@ impl Files {
         }
     }
 
-    async fn run_change(&self, request: ExecRequest) -> FileResult<Option<FileInfo>> {
+    async fn run_change(&self, request: ExecRequest) -> FileResult<Changed<Option<FileInfo>>> {
         let (tx, mut events) = mpsc::channel(QUEUED_EVENTS);
         tasks::spawn(run_exec(
             self.host.clone(),
@@ -225,6 +260,7 @@ impl Files {
             tx,
         ));
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+        let mut is_replayed = false;
         let decode = |data| STANDARD.decode(data).expect("this daemon has encoded it");
         let status = loop {
             match events
@@ -232,7 +268,7 @@ impl Files {
                 .await
                 .expect("an exec ends with an exit or an error")
             {
-                ExecEvent::Started { .. } => {}
+                ExecEvent::Started { replayed, .. } => is_replayed = replayed,
                 ExecEvent::Stdout { data, .. } => append_output(&mut stdout, &decode(data))?,
                 ExecEvent::Stderr { data, .. } => append_output(&mut stderr, &decode(data))?,
                 ExecEvent::Error { error } => return Err(HostError::from(error).into()),
@@ -244,7 +280,7 @@ impl Files {
             other => JobStatus::Code(other.shell_code().into()),
         };
         check_exit(status, &stderr)?;
-        parse_document(&stdout)
+        Ok(Changed::new(parse_document(&stdout)?, is_replayed))
     }
 
     async fn start_tool(&self, arguments: &[&str]) -> FileResult<FileJob> {

@@ -182,6 +182,9 @@ pub(crate) async fn fork_sandbox(
             return Err(e.context(format!("forking {}", parent.record.name)));
         }
     };
+    if let Some(running) = state.running.as_ref().filter(|_| notes.paused) {
+        running.forget_freezes().await;
+    }
     for incident in incidents.iter() {
         fork.note_incident(host, &mut state, incident.clone());
     }
@@ -366,6 +369,8 @@ fn build_record(
         unsealed_turns: None,
         pause: None,
         asleep_since_ms: None,
+        is_sleep_unasked: false,
+        owner: None,
         sleep_after_s: parent.record.sleep_after_s,
         lifetime: None,
         has_expired: false,

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use tidepool_basics::tasks;
 use tidepool_egress::PATIENCE;
+use tidepool_proto::api::SandboxState;
 use tidepool_proto::api::events::INTERRUPTED;
-use tidepool_proto::api::{Incident, SandboxState};
+use tidepool_proto::mask::Disturbance;
 use tidepool_proto::turn::Verdict;
 use tidepool_proto::{CheckpointId, TurnNo};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
@@ -229,7 +230,7 @@ async fn save_files_aside(
     );
     let mut record = build_host_record(turn, &generate_key("back"), text, Verdict::Clean, before.0);
     let why = "its host could not save it before it left";
-    sandbox.note_incident(host, state, Incident::of_failover(why));
+    sandbox.note_incident(host, state, Disturbance::Failover { why }.judge());
     record.evidence.add_incidents(&state.list_untold());
     record.conversation.unseen_from = newest.and_then(|turn| turn.conversation.unseen_from);
     if let Err(error) = sandbox.turns(host).commit_record(state, &record).await {

@@ -77,10 +77,7 @@ async fn save_and_stop(
 /// Ends a sandbox that keeps its checkpoints. From now on, a retention rule can let it expire.
 async fn end_until_restored(host: &Host, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
     if sandbox.sleep.since_ms().is_some() {
-        sandbox
-            .in_store(&host.store)
-            .write_sleep(state.epoch, None)
-            .await?;
+        sandbox.in_store(&host.store).end_sleep(state.epoch).await?;
     }
     sandbox.note(LifeEvent::BeginStop(state.epoch));
     let was_paused = state.running.as_ref().is_some_and(|r| r.local.paused);

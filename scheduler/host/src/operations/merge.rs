@@ -195,6 +195,9 @@ impl SandboxMerge {
         if !self.is_ready(&merged) {
             return Ok(self.describe(merged, None));
         }
+        for incident in self.host.store.open_notes(&self.theirs.1)?.harm {
+            sandbox.note_incident(&self.host, &mut state, incident);
+        }
         let turn = self.commit(&mut state, key, started_ms).await?;
         Ok(self.describe(merged, Some(turn)))
     }

@@ -27,6 +27,7 @@ pub(crate) async fn pause_instance(
     state: &mut TurnState,
 ) -> Result<()> {
     sandbox.log(host).save(state).await;
+    sandbox.collect_incidents(host, state).await?;
     let running = sandbox.running_here(state)?;
     if !running.local.paused {
         run_hook(sandbox, running, Hook::BeforeCheckpoint).await;

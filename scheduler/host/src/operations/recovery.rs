@@ -118,6 +118,9 @@ async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnStat
     }
     let newest = host.store.newest_turn(sandbox.id).await?;
     newest.iter().for_each(|turn| local.untold.catch_up(turn));
+    if let Some((_, manifest)) = &state.previous {
+        local.inherit_mask(&host.store.open_notes(manifest)?.harm);
+    }
     state.inherit_divergence(newest.as_ref());
     if let Some(rerun) = newest.as_ref().map(Rerun::of).transpose()?.flatten() {
         if rerun.epoch != local.epoch {

@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tidepool_host_client::calls;
-use tidepool_proto::api::{Incident, RestoreInfo, SandboxInfo};
+use tidepool_proto::api::{RestoreInfo, SandboxInfo};
+use tidepool_proto::mask::Disturbance;
 use tidepool_proto::turn::TurnRecord;
 use tidepool_proto::{ErrorKind, ErrorReason, TurnNo};
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::locator::Location;
+use crate::operations::masks::complete_mask;
 use crate::operations::verification::verify_checkpoint;
 use crate::progress::Reporter;
 use crate::sandbox::Sandbox;
@@ -82,6 +84,7 @@ async fn ask_holder(host: &Host, sandbox: &Sandbox) -> Result<SandboxInfo> {
         _ => host.sandboxes.describe(sandbox),
     };
     if info.turn > TurnNo(0) {
+        complete_mask(host, &mut info).await?;
         // During a failover, no host has read it yet.
         if info.checkpoint.is_none() {
             info.checkpoint = host
@@ -107,7 +110,10 @@ pub(crate) fn describe_repeated(
         HostError::not_found(format!("{} has no checkpoint any more", sandbox.name))
     })?;
     let mut incidents = first.map(TurnRecord::list_untold).unwrap_or_default();
-    incidents.extend(first.map(|first| Incident::of_replay(first.turn, false)));
+    incidents.extend(first.map(|first| {
+        let (turn, is_undone) = (first.turn, false);
+        Disturbance::Replay { turn, is_undone }.judge()
+    }));
     Ok(RestoreInfo {
         checkpoint,
         turn: sandbox.turn,

@@ -1,6 +1,7 @@
 //! Tells what the replay of a used key means for its caller. Commands, writes and merges call this.
 
 use tidepool_proto::api::Incident;
+use tidepool_proto::mask::Disturbance;
 use tidepool_proto::turn::{TurnRecord, Verdict};
 use tidepool_proto::turn_notes::TurnNote;
 use tidepool_scheduler_core::undone::TurnFate;
@@ -26,7 +27,8 @@ pub(crate) async fn judge_replay(
         let page = host.store.read_turns(sandbox.id, last.turn.next(), PAGE);
         let page = page.await?;
         if page.is_empty() {
-            return Ok(Incident::of_replay(turn.turn, fate.is_undone()));
+            let (turn, is_undone) = (turn.turn, fate.is_undone());
+            return Ok(Disturbance::Replay { turn, is_undone }.judge());
         }
         for next in page {
             fate.follow(next.record.checkpoint, is_rollback(&last, &next.record));

@@ -26,6 +26,15 @@ use crate::sandbox::sleep::{Unused, Use};
 /// How long a user's request for sleep waits for the end of other requests.
 const USE_TIME: Duration = Duration::from_secs(2);
 
+/// The reason for a sleep.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SleepCause {
+    Request,
+    IdleSince(Instant),
+    /// The host needs the memory.
+    Pressure,
+}
+
 fn refuse(sandbox: &Sandbox, why: &str) -> HostError {
     HostError::conflict(format!("{} cannot sleep: {why}", sandbox.record.name))
 }
@@ -44,23 +53,23 @@ pub(crate) async fn sleep_now(host: &Host, sandbox: &Sandbox) -> Result<bool> {
         return Ok(false);
     }
     let _no_requests = finish_model_requests(sandbox).await;
-    fall_asleep(host, sandbox, unused, None).await
+    fall_asleep(host, sandbox, unused, SleepCause::Request).await
 }
 
 /// Saves a sandbox and ends it until its next request. It runs on if that would lose anything.
-/// Returns false if it stays awake because its agent has asked a model after `idle_since`.
+/// Returns false if it stays awake because its agent has asked a model since it was idle.
 pub(crate) async fn fall_asleep(
     host: &Host,
     sandbox: &Sandbox,
     _unused: Unused<'_>,
-    idle_since: Option<Instant>,
+    cause: SleepCause,
 ) -> Result<bool> {
     sandbox.wait_for_deferred_checkpoint().await;
     let mut state = sandbox.begin_turn().await;
     sandbox.active_here(&mut state)?;
     let saved = save_instance(host, sandbox, &mut state, "checkpoint", Processes::Required).await;
     saved.context(format!("{} cannot sleep", sandbox.record.name))?;
-    let marked = mark_asleep(host, sandbox, state.epoch, idle_since).await;
+    let marked = mark_asleep(host, sandbox, state.epoch, cause).await;
     if !matches!(marked, Ok(true)) {
         keep_instance(host, sandbox, &mut state).await;
         return marked;
@@ -77,18 +86,20 @@ async fn mark_asleep(
     host: &Host,
     sandbox: &Sandbox,
     epoch: Epoch,
-    idle_since: Option<Instant>,
+    cause: SleepCause,
 ) -> Result<bool> {
-    if idle_since.is_some_and(|since| sandbox.sleep.has_worked_since(since)) {
+    if matches!(cause, SleepCause::IdleSince(since) if sandbox.sleep.has_worked_since(since)) {
         return Ok(false);
     }
     if let Some(why) = sandbox.info().lacks_processes {
         let why = format!("it would lose its processes: {why}");
         return Err(refuse(sandbox, &why));
     }
-    let written = sandbox
-        .in_store(&host.store)
-        .write_sleep(epoch, Some(now_ms()));
+    let since_ms = now_ms();
+    let written = (sandbox.in_store(&host.store)).update_record(epoch, |record, _| {
+        record.asleep_since_ms = Some(since_ms);
+        record.is_sleep_unasked = cause != SleepCause::Request;
+    });
     written.await.map(|()| true)
 }
 

@@ -1,10 +1,11 @@
-//! The incidents that an instance has yet to tell in a result, and their events. Turns, restores
-//! and forks call this. See `docs/design/105-incidents.md`.
+//! The mask of an instance, the incidents that it has yet to tell in a result, and their events.
+//! Turns, restores and forks call this. See `docs/design/105-incidents.md`.
 
 use serde::{Deserialize, Serialize};
 use tidepool_e2b::read_metadata_labels;
 use tidepool_proto::TurnNo;
-use tidepool_proto::api::{Incident, IncidentKind, Incidents};
+use tidepool_proto::api::{Incident, Incidents};
+use tidepool_proto::labels::Labels;
 use tidepool_proto::turn::TurnRecord;
 
 use crate::context::HostContext;
@@ -26,16 +27,14 @@ impl Untold {
             self.incidents = newest.list_untold();
         }
     }
-
-    /// Lists the incidents that have harmed the state. A fork or a rollback tells them again.
-    pub(crate) fn list_harm(&self) -> Incidents {
-        let incidents = self.incidents.iter();
-        let harm = incidents.filter(|own| own.masked && own.kind != IncidentKind::Replay);
-        harm.cloned().collect()
-    }
 }
 
 impl TurnState {
+    pub(crate) fn read_mask(&self) -> Incidents {
+        let running = self.running.as_ref();
+        running.map_or_else(Incidents::default, |r| r.local.mask.clone())
+    }
+
     pub(crate) fn list_untold(&self) -> Incidents {
         let running = self.running.as_ref();
         running.map_or_else(Incidents::default, |r| r.local.untold.incidents.clone())
@@ -43,7 +42,7 @@ impl TurnState {
 }
 
 impl Sandbox {
-    /// Logs an incident, and keeps it for the next result and for all commands under way.
+    /// Logs an incident, and keeps it for the mask, the next result and all commands under way.
     pub(crate) fn note_incident(&self, host: &HostContext, state: &mut TurnState, new: Incident) {
         match &mut state.running {
             Some(running) => self.note_incident_of(host, running, state.turn, new),
@@ -59,25 +58,42 @@ impl Sandbox {
         newest: TurnNo,
         new: Incident,
     ) {
-        host.events.note(self.describe_incident(&new));
         running.jobs.note_incident(&new);
-        running.local.untold.incidents.add(new);
+        running.local.untold.incidents.add(new.clone());
         running.local.untold.after = newest;
+        self.note_told_incident(host, running, &new);
+    }
+
+    /// Logs an incident and keeps it for the mask, but for no result.
+    pub(crate) fn note_told_incident(
+        &self,
+        host: &HostContext,
+        running: &mut RunningSandbox,
+        new: &Incident,
+    ) {
+        host.events.note(self.describe_incident(new));
+        running.local.mask.add_to_mask([new]);
+        self.public.lock().mask = Some(running.local.mask.clone());
         // The next daemon needs the incident if no turn comes before this daemon ends.
         if let Err(error) = self.dir.save(&running.local) {
             tracing::warn!(sandbox = %self.record.name, %error, "cannot note an incident");
         }
     }
 
-    /// Describes an incident for the event log, which outlives the sandbox.
-    pub(crate) fn describe_incident(&self, incident: &Incident) -> NewEvent {
+    /// Returns the labels by which a trainer finds its events after its end.
+    pub(crate) fn list_event_labels(&self) -> Labels {
         // E2B's programs cannot set labels, so their metadata stands in.
         let mut labels = read_metadata_labels(&self.record.annotation);
         labels.extend(self.settings.labels());
+        labels
+    }
+
+    /// Describes an incident for the event log, which outlives the sandbox.
+    pub(crate) fn describe_incident(&self, incident: &Incident) -> NewEvent {
         let kind = format!("incident.{}", incident.kind.name());
         NewEvent::new(&kind, &incident.message)
             .about(&self.record.name, self.id)
-            .labelled(labels)
+            .labelled(self.list_event_labels())
             .with("masked", incident.masked)
             .with_optional("duration_ms", incident.duration_ms)
     }

@@ -7,6 +7,7 @@
 pub(crate) mod commands;
 pub(crate) mod copy;
 pub(crate) mod deaths;
+mod disturbances;
 pub(crate) mod file_job;
 pub(crate) mod guard;
 pub(crate) mod hooks;
@@ -92,6 +93,8 @@ pub struct Sandbox {
     pub(crate) settings: Settings,
     pub(crate) notices: Mutex<Notices>,
     pub(crate) joined_epochs: JoinedEpochs,
+    /// The incidents that wait for the lock of `turn_state`.
+    pub(crate) reported: Mutex<Incidents>,
     /// The ignore rules as given, and parsed.
     ignore: Vec<String>,
     rules: IgnoreRules,
@@ -131,6 +134,8 @@ struct Public {
     /// The limits of the instance that runs here.
     limits: Option<SandboxLimits>,
     lacks_user_namespace: bool,
+    /// The mask of the instance that runs here.
+    mask: Option<Incidents>,
 }
 
 /// The state that the end of a turn changes.
@@ -205,6 +210,10 @@ pub struct RunningSandbox {
     pub(crate) seen_shortages: u64,
     /// How often it had reached its own memory limit when its last killed process was noted.
     pub(crate) seen_limit_hits: u64,
+    /// The last time at which its inits were asked for freezes. `None` if that is due.
+    pub(crate) freezes_read_at: Option<Instant>,
+    /// The restored programs that depend on the start times of processes.
+    pub(crate) start_time_users: Option<String>,
     pub(crate) _pause_mark: Option<PauseMark>,
     pub(crate) capturer: Box<dyn Capturer>,
 }
@@ -270,6 +279,7 @@ impl Sandbox {
             settings: Settings::new(&record),
             notices: Mutex::default(),
             joined_epochs: JoinedEpochs::default(),
+            reported: Mutex::default(),
             ignore,
             rules,
             public: Mutex::new(Public {
@@ -285,6 +295,7 @@ impl Sandbox {
                 oom_kills: 0,
                 limits: None,
                 lacks_user_namespace: false,
+                mask: None,
             }),
             id,
             record,
@@ -351,6 +362,8 @@ impl Sandbox {
             programs_at_risk: (notices.random_risk.into_iter())
                 .chain(notices.programs_at_risk)
                 .reduce(|first, others| format!("{first}; {others}")),
+            mask: p.mask,
+            owner: self.settings.owner(),
             durability: self.record.durability,
             skip_untouched_servers: self.record.skip_untouched_servers,
             diverged: notices.diverged,
@@ -410,8 +423,14 @@ impl Sandbox {
         p.proxy = running.and_then(|r| Some(r.proxy.as_ref()?.proxy.clone()));
         p.egress = running.and_then(|r| Some(r.egress.as_ref()?.proxy.clone()));
         p.limits = running.map(|r| read_limits(&r.local.spec));
+        p.mask = running.map(|r| r.local.mask.clone());
         p.oom_kills = running.map_or(0, |r| r.local.oom_kills);
         p.lacks_user_namespace = running.is_some_and(|r| r.local.lacks_user_namespace);
+    }
+
+    /// Returns whether it runs here with a mask.
+    pub(crate) fn is_masked_here(&self) -> bool {
+        (self.public.lock().mask.as_ref()).is_some_and(|mask| !mask.is_empty())
     }
 
     /// Returns the egress proxy of a filtered sandbox that runs here.

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tidepool_egress::Authority;
 use tidepool_proto::api::egress::EgressPolicy;
 use tidepool_proto::api::volumes::{AttachedVolume, VolumeAccess};
-use tidepool_proto::api::{Lifetime, MainCommand, ResultDurability};
+use tidepool_proto::api::{Incidents, Lifetime, MainCommand, ResultDurability};
 use tidepool_proto::labels::Labels;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::needs::is_of_later_release;
@@ -94,6 +94,12 @@ pub struct SandboxRecord {
     /// Set from its sleep until its next start or stop. It is current only in the store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asleep_since_ms: Option<u64>,
+    /// No user has asked for its last sleep. It is current only in the store.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_sleep_unasked: bool,
+    /// The client that has taken it over last. It is current only in the store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sleep_after_s: Option<u32>,
     /// It is current only in the store.
@@ -281,6 +287,16 @@ pub struct LocalRecord {
     pub has_second_name: bool,
     #[serde(default)]
     pub untold: Untold,
+    /// The incidents that mask its state. The next turn takes a checkpoint that has them.
+    #[serde(default)]
+    pub mask: Incidents,
+}
+
+impl LocalRecord {
+    /// Adds the mask of the newest checkpoint, and that of the incidents since.
+    pub(crate) fn inherit_mask(&mut self, of_checkpoint: &Incidents) {
+        (self.mask).add_to_mask(of_checkpoint.iter().chain(self.untold.incidents.iter()));
+    }
 }
 
 impl SandboxDir {

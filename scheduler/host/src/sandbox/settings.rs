@@ -25,6 +25,7 @@ struct Known {
     /// They are as new as `lifetime`.
     limits: SandboxLimits,
     main_command: Option<MainCommand>,
+    owner: Option<String>,
     /// The record, if it has got its first rules since this host learned of the sandbox.
     filtered: Option<Box<SandboxRecord>>,
     retention_labels: (u64, Labels),
@@ -38,6 +39,7 @@ impl Settings {
             lifetime: (0, record.lifetime),
             limits: read_limits(&record.spec),
             main_command: record.main_command.clone(),
+            owner: record.owner.clone(),
             filtered: None,
             retention_labels: (0, Labels::new()),
             advanced_at: None,
@@ -73,6 +75,7 @@ impl Settings {
             known.lifetime = (version, record.lifetime);
             known.limits = read_limits(&record.spec);
             known.main_command.clone_from(&record.main_command);
+            known.owner.clone_from(&record.owner);
             let has_new_rules = record.egress.is_some() && !self.began_filtered;
             known.filtered = has_new_rules.then(|| record.clone().into());
         }
@@ -99,6 +102,10 @@ impl Settings {
 
     pub(crate) fn main_command(&self) -> Option<MainCommand> {
         self.known.lock().main_command.clone()
+    }
+
+    pub(crate) fn owner(&self) -> Option<String> {
+        self.known.lock().owner.clone()
     }
 
     /// Returns the limits of its next start. `Sandbox::record` may have those from before a resize.

@@ -53,9 +53,9 @@ impl RecordInStore<'_> {
         .await
     }
 
-    /// Notes since when the sandbox sleeps, or that it does not.
-    pub(crate) async fn write_sleep(self, epoch: Epoch, since_ms: Option<u64>) -> Result<()> {
-        self.update_record(epoch, |record, _| record.asleep_since_ms = since_ms)
+    /// Notes that the sandbox does not sleep.
+    pub(crate) async fn end_sleep(self, epoch: Epoch) -> Result<()> {
+        self.update_record(epoch, |record, _| record.asleep_since_ms = None)
             .await
     }
 

@@ -27,9 +27,12 @@ pub(crate) struct CheckpointNotes {
     /// The turn has left the processes out on purpose.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) drops_memory: bool,
-    /// The incidents that had harmed the state, and that no result had told yet.
+    /// The mask of the state. Release 0.6 left out the incidents that a result had told.
     #[serde(skip_serializing_if = "Incidents::is_empty")]
     pub(crate) harm: Incidents,
+    /// The far end of one of the processes' connections to the outside, other than to a model.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) connection: Option<String>,
     /// Directories of a microVM whose files are only in its machine.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) beside_tree: Vec<String>,

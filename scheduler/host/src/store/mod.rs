@@ -9,6 +9,7 @@ pub(crate) mod head;
 mod heartbeat;
 pub mod history;
 pub(crate) mod journal;
+pub(crate) mod kept_responses;
 pub(crate) mod log_rows;
 pub(crate) mod output;
 pub(crate) mod records;

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use tidepool_basics::tasks;
 use tidepool_fs::ChunkSink;
 use tidepool_proto::api::{ExecEvent, OutputStream};
+use tidepool_proto::exec_output::OutputOrder;
 use tidepool_proto::recipe::BlobRef;
 use tidepool_proto::turn::{
     ExecResult, ExitStatus, MAX_INLINE_OUTPUT, MAX_OUTPUT_CHUNKS, Output, RequestDigest,
@@ -45,12 +46,18 @@ pub(crate) struct CommandOutput {
     pub(crate) request: RequestDigest,
     pub(crate) stdout: OutputSpool,
     pub(crate) stderr: OutputSpool,
+    pub(crate) order: OutputOrder,
 }
 
 impl CommandOutput {
     /// Whether the journal will lack output.
     pub(crate) fn truncated(&self) -> bool {
         self.stdout.truncated || self.stderr.truncated
+    }
+
+    /// Whether init has dropped output before a host read it.
+    pub(crate) fn has_gap(&self) -> bool {
+        self.stdout.has_gap || self.stderr.has_gap
     }
 
     /// Offers the output to the upload and names its chunks, as the turn record keeps it.
@@ -96,6 +103,7 @@ pub(crate) struct OutputSpool {
     full: bool,
     /// How far into the stream the last event reached.
     end: u64,
+    has_gap: bool,
     truncated: bool,
 }
 
@@ -111,6 +119,7 @@ impl OutputSpool {
             last: Vec::new(),
             full: false,
             end: 0,
+            has_gap: false,
             truncated: false,
         }
     }
@@ -122,7 +131,8 @@ impl OutputSpool {
 
     /// Notes that the stream goes on at `offset`. A gap before `offset` counts as lost output.
     pub(crate) fn skip_to(&mut self, offset: u64) {
-        self.truncated |= offset > self.end;
+        self.has_gap |= offset > self.end;
+        self.truncated |= self.has_gap;
         self.end = offset;
     }
 
@@ -242,34 +252,63 @@ pub(crate) async fn read_journaled(store: &Store, output: Output) -> Result<Vec<
     Ok(bytes)
 }
 
-/// Sends a journaled stream, one chunk at a time. Ends early if nobody listens any more.
+/// Sends journaled output in the order of its first delivery. Ends early if nobody listens any more.
 pub(crate) async fn send_journaled(
     store: &Store,
-    stream: OutputStream,
-    output: &Output,
+    result: &ExecResult,
+    order: &OutputOrder,
     tx: &mpsc::Sender<ExecEvent>,
 ) -> Result<()> {
-    let blob = match output {
-        Output::Inline(bytes) if bytes.is_empty() => return Ok(()),
-        Output::Inline(bytes) => {
-            let _ = tx.send(output_event(stream, 0, bytes)).await;
-            return Ok(());
-        }
-        Output::Stored(blob) => blob,
-    };
-    let mut offset = 0;
-    for name in &blob.chunks {
-        for body in store.client.get(&[*name]).await? {
-            let chunk = store.key.open(name, &body)?;
-            for piece in chunk.chunks(EVENT_BYTES) {
-                if tx.send(output_event(stream, offset, piece)).await.is_err() {
-                    return Ok(());
-                }
-                offset += piece.len() as u64;
+    let mut streams = [&result.stdout, &result.stderr].map(JournaledStream::open);
+    for (stream, end) in order.list_parts() {
+        while let Some((offset, piece)) = streams[stream as usize].read_piece(store, end).await? {
+            if tx.send(output_event(stream, offset, &piece)).await.is_err() {
+                return Ok(());
             }
         }
     }
     Ok(())
+}
+
+/// Reads a journaled stream, one chunk at a time.
+struct JournaledStream<'a> {
+    offset: u64,
+    /// The rest of the present chunk.
+    unread: Bytes,
+    later_chunks: &'a [ChunkName],
+}
+
+impl<'a> JournaledStream<'a> {
+    fn open(output: &'a Output) -> Self {
+        let (unread, later_chunks) = match output {
+            Output::Inline(bytes) => (Bytes::copy_from_slice(bytes), &[][..]),
+            Output::Stored(blob) => (Bytes::new(), &blob.chunks[..]),
+        };
+        Self {
+            offset: 0,
+            unread,
+            later_chunks,
+        }
+    }
+
+    /// Returns the next piece before the position `end`, with its offset.
+    async fn read_piece(&mut self, store: &Store, end: u64) -> Result<Option<(u64, Bytes)>> {
+        let wanted = end.saturating_sub(self.offset).min(EVENT_BYTES as u64) as usize;
+        if wanted > 0
+            && self.unread.is_empty()
+            && let Some(name) = self.later_chunks.split_off_first()
+        {
+            for body in store.client.get(&[*name]).await? {
+                self.unread = store.key.open(name, &body)?.into();
+            }
+        }
+        let (offset, piece) = (
+            self.offset,
+            self.unread.split_to(wanted.min(self.unread.len())),
+        );
+        self.offset += piece.len() as u64;
+        Ok((!piece.is_empty()).then_some((offset, piece)))
+    }
 }
 
 #[cfg(test)]

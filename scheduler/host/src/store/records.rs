@@ -127,8 +127,10 @@ impl StoredTurn {
     pub(crate) fn info(&self) -> TurnInfo {
         let mut r = self.record.clone();
         let incidents = r.evidence.list_incidents();
+        let mask = r.evidence.read_mask();
         r.evidence.remove_notes();
         TurnInfo {
+            mask,
             masked: incidents.is_masked(),
             incidents,
             egress: r.evidence.take_egress(),

@@ -25,13 +25,13 @@ pub(crate) struct StateChange {
     pub(crate) ignorable: Option<IgnorableChanges>,
 }
 
-/// Compares two states. With `has_new_mark`, a write to the outside needs a checkpoint that has
-/// seen the write, even if nothing changed inside.
+/// Compares two states. With `has_new_notes`, a write to the outside or a new mask needs a
+/// checkpoint, even if nothing changed inside.
 pub(super) fn compare_states(
     previous: Option<StoredState<'_>>,
     now: StoredState<'_>,
     ignorable: Option<&IgnorableChanges>,
-    has_new_mark: bool,
+    has_new_notes: bool,
 ) -> StateChange {
     let files_changed = previous.is_none_or(|before| before.upper != now.upper);
     let processes_changed = previous.is_none_or(|before| {
@@ -41,11 +41,11 @@ pub(super) fn compare_states(
         verdict: Verdict::of(files_changed, processes_changed),
         upper: now.upper,
         upper_bytes: now.upper_bytes,
-        needs_checkpoint: files_changed || processes_changed || has_new_mark,
+        needs_checkpoint: files_changed || processes_changed || has_new_notes,
         ignorable: None,
     };
     match (change.verdict, previous, ignorable) {
-        (Verdict::Files, Some(before), Some(ignorable)) if !has_new_mark => StateChange {
+        (Verdict::Files, Some(before), Some(ignorable)) if !has_new_notes => StateChange {
             verdict: Verdict::Clean,
             upper: before.upper,
             needs_checkpoint: false,

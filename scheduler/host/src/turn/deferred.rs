@@ -75,6 +75,7 @@ impl Turns<'_> {
         let mut record =
             build_host_record(turn, &command.key, command.command, Verdict::Clean, *base);
         let upload = self.begin_upload(&command.priority);
+        let order = output.order.clone();
         let result = output.journal(&self.host.store.key, &upload).await;
         let uploaded = upload.finish().await?;
         record.result.insert(result?).rerun = Some(rerun);
@@ -87,6 +88,8 @@ impl Turns<'_> {
         }
         record.started_ms = command.started_ms;
         record.evidence.reasons = vec!["its checkpoint is the next turn".into()];
+        order.add_to(&mut record.evidence);
+        record.evidence.add_mask(&state.read_mask());
         record.stats.sent_bytes = uploaded.sent.bytes;
         record.stats.sent_chunks = uploaded.sent.chunks;
         record.stats.exposed_us = since.elapsed().as_micros() as u64;

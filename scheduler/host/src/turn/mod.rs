@@ -9,6 +9,7 @@
 mod change;
 pub(crate) mod command;
 pub(crate) mod commit;
+mod connections;
 mod control;
 pub(crate) mod deferred;
 pub(crate) mod idle;
@@ -21,7 +22,8 @@ mod space;
 use std::time::Instant;
 
 use tidepool_proto::TurnNo;
-use tidepool_proto::api::{Incident, TurnInfo};
+use tidepool_proto::api::TurnInfo;
+use tidepool_proto::mask::Disturbance;
 use tidepool_proto::turn::{Evidence, ExecResult};
 
 use crate::backend::capturer::{Capture, CaptureRequest};
@@ -35,6 +37,7 @@ use crate::sandbox::{Sandbox, TurnState};
 use crate::store::output::CommandOutput;
 use crate::store::transfer::{Upload, Uploaded};
 use crate::turn::command::FinishedCommand;
+use crate::turn::connections::find_connection;
 use crate::turn::control::EndingTurn;
 use crate::turn::oom_kills::{note_oom_kills, refuse_if_harmed};
 use crate::turn::record::{EndOfCommand, NewTurn};
@@ -119,6 +122,7 @@ impl Turns<'_> {
         boundary: Option<&Boundary>,
     ) -> Result<TurnInfo> {
         self.refresh(state).await?;
+        self.sandbox.collect_incidents(self.host, state).await?;
         let end = EndOfCommand {
             at: Instant::now(),
             ms: now_ms(),
@@ -174,16 +178,13 @@ impl Turns<'_> {
             capture.happened.insert(0, line);
         }
         if refuse_if_harmed(self.host, self.sandbox, running)? {
-            self.sandbox.note_incident_of(
-                self.host,
-                running,
-                state.turn,
-                Incident::of_memory_kill(),
-            );
+            let kill = Disturbance::MemoryKill.judge();
+            (self.sandbox).note_incident_of(self.host, running, state.turn, kill);
         }
         let oom_kills = note_oom_kills(self.host, self.sandbox, running);
         capture.happened.splice(..0, oom_kills);
 
+        let connection = find_connection(running, &capture).await;
         let turn = NewTurn {
             sandbox: self.sandbox,
             running,
@@ -193,6 +194,7 @@ impl Turns<'_> {
             end,
             unseen_from,
             ledger,
+            connection,
             divergence: state.untold_divergence.as_deref(),
             capture: &capture,
         };

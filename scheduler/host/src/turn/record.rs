@@ -46,6 +46,8 @@ pub(crate) struct NewTurn<'a> {
     pub(crate) unseen_from: Option<TurnNo>,
     /// The writes to the outside that the captured state has seen.
     pub(crate) ledger: LedgerMark,
+    /// See [`CheckpointNotes::connection`].
+    pub(crate) connection: Option<String>,
     /// See [`crate::sandbox::TurnState::untold_divergence`].
     pub(crate) divergence: Option<&'a str>,
     pub(crate) capture: &'a Capture,
@@ -105,8 +107,9 @@ impl NewTurn<'_> {
             lacks_processes: capture.lacks_processes.is_some(),
         };
         let ignorable = captured.and_then(|files| files.ignorable.as_ref());
-        let has_new_mark = notes.is_some_and(|notes| notes.ledger != self.ledger);
-        Ok(compare_states(before, now, ignorable, has_new_mark))
+        let mask = &self.running.local.mask;
+        let has_new_notes = notes.is_some_and(|own| own.ledger != self.ledger || own.harm != *mask);
+        Ok(compare_states(before, now, ignorable, has_new_notes))
     }
 
     /// Lists the paths that changed since the previous checkpoint.
@@ -184,10 +187,8 @@ impl NewTurn<'_> {
             beside_tree: capture.beside_tree.clone(),
             lacks_processes: (capture.lacks_processes.as_ref()).map(|why| shorten(why, MAX_REASON)),
             drops_memory: command.drops_memory,
-            harm: match command.tells_incidents {
-                true => Default::default(),
-                false => self.running.local.untold.list_harm(),
-            },
+            harm: self.running.local.mask.clone(),
+            connection: self.find_saved_connection(host),
             open_jobs: self.running.jobs.list_unresumable(),
             names: (self.running.egress.iter())
                 .flat_map(|egress| egress.proxy.list_known_names())
@@ -195,6 +196,16 @@ impl NewTurn<'_> {
             paused: self.running.local.paused,
             ledger: self.ledger.clone(),
         }
+    }
+
+    /// A kept process image may have a connection that the living processes have closed since.
+    fn find_saved_connection(&self, host: &HostContext) -> Option<String> {
+        self.capture.processes.as_ref()?;
+        let of_kept_image = || {
+            let (_, previous) = self.previous.filter(|_| !self.capture.dumped)?;
+            host.store.open_notes(previous).ok()?.connection
+        };
+        self.connection.clone().or_else(of_kept_image)
     }
 
     pub(crate) fn build_record(
@@ -243,6 +254,10 @@ impl NewTurn<'_> {
         let mut incidents = untold.clone();
         incidents.extend(command.incidents.clone());
         evidence.add_incidents(&incidents);
+        evidence.add_mask(&self.running.local.mask);
+        if let Some(output) = &command.output {
+            output.order.add_to(evidence);
+        }
         if command.output.is_some() && !command.tells_incidents && !untold.is_empty() {
             evidence.add_note(&TurnNote::Untold);
         }
@@ -335,6 +350,7 @@ mod tests {
             reasons: vec!["first checkpoint".into(); 2],
             happened: many.clone(),
             not_covered: many,
+            connections: Vec::new(),
             beside_tree: Vec::new(),
         };
         let state = StoredState {

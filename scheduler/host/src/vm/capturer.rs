@@ -199,6 +199,7 @@ impl VmCapturer {
         capture.reasons.clone_from(&plan.reasons);
         capture.happened.clone_from(&report.happened);
         capture.beside_tree.clone_from(&report.beside_tree);
+        capture.connections.clone_from(&report.connections);
         let closed = report
             .connections
             .iter()
@@ -282,6 +283,7 @@ impl Capturer for VmCapturer {
             reasons: Vec::new(),
             happened: Vec::new(),
             not_covered: Vec::new(),
+            connections: Vec::new(),
             beside_tree: notes.map(|notes| notes.beside_tree).unwrap_or_default(),
         };
         self.pending = self.committed.clone();

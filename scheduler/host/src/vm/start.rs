@@ -223,5 +223,6 @@ fn hand_over(
         identity_lost: None,
         programs_at_risk: None,
         random_risk: None,
+        start_time_users: None,
     }
 }

@@ -30,7 +30,9 @@ pub use repairs::files::shared_volumes::PreparedVolumes;
 pub(crate) use repairs::files::shared_volumes::{VolumeUser, find_volumes, save_volumes};
 pub use repairs::processes::calls::use_wait_reader;
 pub(crate) use repairs::processes::calls::{take_cut_calls, thaw_sandbox};
-pub(crate) use repairs::processes::programs_at_risk::{note_risks, read_random_risk, read_risks};
+pub(crate) use repairs::processes::programs_at_risk::{
+    note_risks, read_random_risk, read_risks, read_start_time_users,
+};
 pub(crate) use repairs::processes::vfork::freeze_for_dump;
 pub(crate) use repairs::sockets::tcp::{
     FrozenMember, rebuild_group_connections, save_group_connections,

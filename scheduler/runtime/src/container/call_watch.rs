@@ -105,6 +105,7 @@ fn divert_calls(rules: &mut Vec<Value>) {
                 .all(|call| *name != call.0)
         });
     }
+    rules.retain(|rule| rule["names"].as_array().is_some_and(|own| !own.is_empty()));
     let mut add_rule = |name: &str, is_watched: bool, args: &[Value]| {
         let action = if is_watched {
             "SCMP_ACT_NOTIFY"

@@ -20,6 +20,8 @@ pub struct RestoreWarnings {
     pub programs_at_risk: Option<String>,
     /// The restored programs that may draw the random numbers of another instance.
     pub random_risk: Option<String>,
+    /// The restored programs that depend on the start times of processes.
+    pub start_time_users: Option<String>,
 }
 
 impl Containers {
@@ -105,6 +107,7 @@ impl Containers {
             lost_identities: checkpoint::read_identity_warning(&bundle),
             programs_at_risk: checkpoint::read_risks(&bundle),
             random_risk: checkpoint::read_random_risk(&bundle),
+            start_time_users: checkpoint::read_start_time_users(&bundle),
         }
     }
 

@@ -3,16 +3,17 @@
 //! It is the list of container engines, without the calls whose effects CRIU cannot dump. Every
 //! other call fails with EPERM, or with ENOSYS if it is newer than all listed ones.
 
+use crate::resources::id_range::IdRange;
 use serde_json::{Value, json};
 
 /// Calls on files and directories.
 const FILES: &str = "
-    access chdir chmod chown chown32 chroot close close_range copy_file_range creat dup dup2
+    access chdir chmod chroot close close_range copy_file_range creat dup dup2
     dup3 faccessat faccessat2 fadvise64 fadvise64_64 fallocate fanotify_mark fchdir fchmod
-    fchmodat fchmodat2 fchown fchown32 fchownat fcntl fcntl64 fdatasync fgetxattr flistxattr
+    fchmodat fchmodat2 fcntl fcntl64 fdatasync fgetxattr flistxattr
     flock fremovexattr fsetxattr fstat fstat64 fstatat64 fstatfs fstatfs64 fsync ftruncate
     ftruncate64 futimesat getcwd getdents getdents64 getxattr inotify_add_watch inotify_init
-    inotify_init1 inotify_rm_watch ioctl lchown lchown32 lgetxattr link linkat listxattr
+    inotify_init1 inotify_rm_watch ioctl lgetxattr link linkat listxattr
     llistxattr _llseek lremovexattr lseek lsetxattr lstat lstat64 mkdir mkdirat mknod mknodat
     name_to_handle_at newfstatat open openat openat2 pipe pipe2 pread64 preadv preadv2
     pwrite64 pwritev pwritev2 read readahead readlink readlinkat readv removexattr rename
@@ -104,6 +105,48 @@ const SOCKET_FAMILIES: [i32; 5] = [
 /// Socket families that reach beyond the sandbox. Programs expect that they may be missing.
 const MISSING_FAMILIES: [i32; 2] = [libc::AF_ALG, libc::AF_VSOCK];
 
+/// The calls that change an owner, and the index of their user. The group follows it.
+const CHOWN_CALLS: [(&str, usize); 2] = [
+    ("chown chown32 fchown fchown32 lchown lchown32", 1),
+    ("fchownat", 2),
+];
+/// The bits that no id of a sandbox has.
+const HIGH_ID_BITS: u32 = !(IdRange::SIZE - 1);
+/// As an id, this number leaves the owner or the group as it is.
+const UNCHANGED_ID: u32 = u32::MAX;
+
+/// Lists masks and values that together match the ids beyond a sandbox's, but not "unchanged". A
+/// rule can compare each argument only once, and overlapping rules have no defined order.
+fn list_large_ids() -> impl Iterator<Item = (u32, u32)> {
+    // High bits that are not all equal have a 1 with a 0 above it, if the highest wraps around.
+    let lowest = HIGH_ID_BITS.trailing_zeros();
+    let pairs = (lowest..u32::BITS).map(move |bit| (bit, ((bit + 1) % u32::BITS).max(lowest)));
+    // Of the ids with all high bits, the even ones include `nobody` of NFS and macOS.
+    let pairs = pairs.chain([(u32::BITS - 1, 0)]);
+    pairs.map(|(one, zero)| (1 << one | 1 << zero, 1 << one))
+}
+
+/// Lets a change to an owner beyond the sandbox's ids succeed without effect, as `tar x` needs.
+fn list_chown_rules() -> Vec<Value> {
+    let compare = |index: usize, (mask, value): (u32, u32)| json!({"index": index, "op": "SCMP_CMP_MASKED_EQ", "value": mask, "valueTwo": value});
+    let usable = [(HIGH_ID_BITS, 0), (UNCHANGED_ID, UNCHANGED_ID)];
+    let mut rules = Vec::new();
+    for (names, index) in CHOWN_CALLS {
+        let names = Vec::from_iter(names.split_whitespace());
+        for (user, group) in usable.iter().flat_map(|user| usable.map(|g| (*user, g))) {
+            let args = [compare(index, user), compare(index + 1, group)];
+            rules.push(json!({"names": names, "action": "SCMP_ACT_ALLOW", "args": args}));
+        }
+        for large in list_large_ids() {
+            rules.extend([index, index + 1].map(|index| {
+                let args = [compare(index, large)];
+                json!({"names": names, "action": "SCMP_ACT_ERRNO", "errnoRet": 0, "args": args})
+            }));
+        }
+    }
+    rules
+}
+
 /// Builds the `linux.seccomp` part of an OCI configuration.
 pub(super) fn build_profile(nested_namespaces: bool) -> Value {
     let architectures: &[&str] = if cfg!(target_arch = "x86_64") {
@@ -129,6 +172,7 @@ pub(super) fn build_profile(nested_namespaces: bool) -> Value {
             }],
         }),
     ];
+    rules.extend(list_chown_rules());
     let first_argument = |value: u64| json!([{"index": 0, "op": "SCMP_CMP_EQ", "value": value}]);
     for personality in PERSONALITIES {
         let args = first_argument(personality);
@@ -152,4 +196,22 @@ pub(super) fn build_profile(nested_namespaces: bool) -> Value {
         "architectures": architectures,
         "syscalls": rules,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_ids_are_matched_and_usable_ones_are_not() {
+        let is_large = |id: u32| list_large_ids().any(|(mask, value)| id & mask == value);
+        for high in 1..u32::from(u16::MAX) {
+            assert!(
+                is_large(high << 16) && is_large(high << 16 | 0xffff),
+                "{high}"
+            );
+        }
+        assert!(is_large(UNCHANGED_ID - 1) && !is_large(UNCHANGED_ID));
+        assert!(!(0..IdRange::SIZE).any(is_large));
+    }
 }

@@ -95,7 +95,27 @@ impl InitClient {
     /// Returns the milliseconds that a job has spent in freezes of a second or more.
     pub async fn read_freezes(&self, job: &str) -> Result<u64> {
         let job = job.to_owned();
-        match self.ask(Request::ReadFreezes { job }).await? {
+        self.ask_for_time(Request::ReadFreezes { job }).await
+    }
+
+    /// Returns the most milliseconds for which a job's output has waited for the host.
+    pub async fn read_longest_hold(&self, job: &str) -> Result<u64> {
+        let job = job.to_owned();
+        self.ask_for_time(Request::ReadLongestHold { job }).await
+    }
+
+    /// Returns the milliseconds of the longest freeze during which a program of the user lived.
+    pub async fn read_longest_freeze(&self) -> Result<u64> {
+        self.ask_for_time(Request::ReadLongestFreeze).await
+    }
+
+    /// Lets [`Self::read_longest_freeze`] begin anew.
+    pub async fn forget_freezes(&self) -> Result<()> {
+        self.ask(Request::ForgetFreezes).await.map(drop)
+    }
+
+    async fn ask_for_time(&self, request: Request) -> Result<u64> {
+        match self.ask(request).await? {
             Event::Frozen { ms } => Ok(ms),
             other => Err(unexpected_answer(&other)),
         }

@@ -312,6 +312,24 @@ impl Cgroups {
         read("memory.limit_in_bytes").or_else(|| read("memory.max"))
     }
 
+    /// Returns the limit in CPUs, if there is one.
+    pub(crate) fn read_cpu_limit(&self, cgroup: &str) -> Option<f64> {
+        let of_v2 = || {
+            let text = fs::read_to_string(self.v2_dir(cgroup)?.join("cpu.max")).ok()?;
+            text.split(' ').next()?.parse().ok()
+        };
+        let quota_us: u64 = of_v2().or_else(|| self.read_number(cgroup, "cpu.cfs_quota_us", ""))?;
+        Some(quota_us as f64 / 100_000.0)
+    }
+
+    /// Reads for how long all threads of a cgroup on a CPU have waited, if the kernel counts that.
+    pub(crate) fn read_cpu_pressure(&self, cgroup: &str) -> Option<Duration> {
+        let text = fs::read_to_string(self.v2_dir(cgroup)?.join("cpu.pressure")).ok()?;
+        let full = text.lines().find(|line| line.starts_with("full "))?;
+        let micros = full.rsplit_once("total=")?.1.parse().ok()?;
+        Some(Duration::from_micros(micros))
+    }
+
     pub(crate) fn lift_cpu_limit(&self, cgroup: &str) -> Result<()> {
         self.write_settings(cgroup, &[("cpu.cfs_quota_us", "-1"), ("cpu.max", "max")])
     }

@@ -5,6 +5,7 @@ pub(crate) mod cgroup;
 pub(crate) mod cgroup_move;
 pub(crate) mod claims;
 mod cpu_counter;
+mod cpu_waits;
 pub(crate) mod destroy;
 pub(crate) mod helper_cgroup;
 pub(crate) mod id_range;

@@ -1,4 +1,5 @@
-//! Lets sandboxes with short commands overtake those that compute all the time.
+//! Lets sandboxes with short commands overtake those that compute all the time, and finds the
+//! sandboxes that others keep from their CPUs.
 //!
 //! The host daemon calls [`ProcessorShares::update`] several times a second. See
 //! `docs/design/35-processor-shares.md`.
@@ -6,10 +7,12 @@
 use super::Resources;
 use super::cgroup::Cgroups;
 use super::cpu_counter::CpuCounter;
+use super::cpu_waits::{CpuWaits, Sample};
 use crate::config::SandboxName;
 use crate::error::Result;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
+use tidepool_proto::api::Incident;
 use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 
 /// A sandbox may use one processor for this part of the time without becoming busy.
@@ -36,6 +39,8 @@ pub struct ProcessorShares {
     /// The time of the last survey, and the parent's processor time that no share had then.
     survey: Option<(Instant, Duration)>,
     updated: Instant,
+    /// A sandbox that waits for a larger share of its time is masked.
+    max_wait_percent: u8,
 }
 
 #[derive(Default)]
@@ -48,11 +53,14 @@ struct Share {
     excess: Duration,
     /// The time since it has last had an excess.
     rested: Duration,
+    waits: CpuWaits,
+    /// A wait that masks, until it is taken.
+    incident: Option<Incident>,
 }
 
 impl ProcessorShares {
     /// Starts with no sandbox busy.
-    pub fn new(resources: Resources) -> Self {
+    pub fn new(resources: Resources, max_wait_percent: u8) -> Self {
         Self {
             claims: resources.claimed.subscribe(),
             shares: BTreeMap::new(),
@@ -62,6 +70,7 @@ impl ProcessorShares {
             },
             survey: None,
             updated: Instant::now(),
+            max_wait_percent,
             resources,
         }
     }
@@ -72,7 +81,7 @@ impl ProcessorShares {
         self.add_claimed();
         let total = self.parent.read_use(&self.resources.cgroups);
         for share in self.shares.values_mut().filter(|s| s.rested < REST_TIME) {
-            share.update(&self.resources.cgroups, elapsed);
+            share.update(&self.resources.cgroups, elapsed, self.max_wait_percent);
         }
         // No resting sandbox can be busy while the others explain the time of the parent.
         let unexplained = self.count_unexplained(total);
@@ -84,6 +93,14 @@ impl ProcessorShares {
             self.survey = Some((Instant::now(), self.count_unexplained(total)));
         }
         Ok(())
+    }
+
+    /// Takes the waits for CPUs that mask their sandboxes.
+    pub fn take_incidents(&mut self) -> Vec<(SandboxName, Incident)> {
+        let take = |(name, share): (&SandboxName, &mut Share)| {
+            share.incident.take().map(|new| (name.clone(), new))
+        };
+        self.shares.iter_mut().filter_map(take).collect()
     }
 
     fn count_unexplained(&self, total: Duration) -> Duration {
@@ -117,7 +134,7 @@ impl ProcessorShares {
                 continue;
             };
             if !is_read {
-                share.update(&self.resources.cgroups, elapsed);
+                share.update(&self.resources.cgroups, elapsed, self.max_wait_percent);
             }
             self.shares.insert(name, share);
         }
@@ -135,10 +152,21 @@ impl ProcessorShares {
 }
 
 impl Share {
-    fn update(&mut self, cgroups: &Cgroups, elapsed: Duration) {
+    fn update(&mut self, cgroups: &Cgroups, elapsed: Duration, max_wait_percent: u8) {
         let used = self.read_use(cgroups);
+        let new = used.checked_sub(self.used).unwrap_or(used);
+        if max_wait_percent < 100 && (self.rested < REST_TIME || !new.is_zero()) {
+            let sample = Sample {
+                elapsed,
+                used: new,
+                wanted_cpus: self.waits.read_demand(cgroups, &self.cgroup, elapsed),
+            };
+            self.incident = self.waits.add_sample(sample, max_wait_percent);
+        }
         let Some(weight) = self.count_use(used, elapsed) else {
-            self.rested += elapsed;
+            if !self.waits.is_waiting() {
+                self.rested += elapsed;
+            }
             return;
         };
         self.rested = Duration::ZERO;

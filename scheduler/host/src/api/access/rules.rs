@@ -132,6 +132,8 @@ const RULES: &[Rule] = &[
     rule("POST", "/v1/sandboxes/{sandbox}/resume", Write),
     rule("POST", "/v1/sandboxes/{sandbox}/sleep", Write),
     rule("POST", "/v1/sandboxes/{sandbox}/stop", Write),
+    rule("POST", "/v1/sandboxes/{sandbox}/take-over", Write),
+    rule("POST", "/v1/sandboxes/{sandbox}/mask", Continue).raw(),
     rule("GET", "/v1/sandboxes/{sandbox}/services", Read).raw(),
     rule("POST", "/v1/sandboxes/{sandbox}/services/{service}/start", Write).raw(),
     rule("POST", "/v1/sandboxes/{sandbox}/services/{service}/stop", Write).raw(),

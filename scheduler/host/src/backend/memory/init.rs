@@ -86,8 +86,12 @@ impl MemoryInit {
             },
             Request::List => Event::Jobs(Vec::new()),
             Request::ReadLog { .. } => Event::Log(Vec::new()),
-            Request::ReadFreezes { .. } => Event::Frozen { ms: 0 },
-            Request::Forget { .. } | Request::CountPause { .. } => Event::Done,
+            Request::ReadFreezes { .. }
+            | Request::ReadLongestFreeze
+            | Request::ReadLongestHold { .. } => Event::Frozen { ms: 0 },
+            Request::Forget { .. } | Request::CountPause { .. } | Request::ForgetFreezes => {
+                Event::Done
+            }
             Request::Attach { .. } | Request::Signal { .. } | Request::Describe { .. } => {
                 Event::build_error(ErrorKind::NotFound, "each job has ended at once")
             }

@@ -69,6 +69,7 @@ impl MemoryBackend {
             identity_lost: None,
             programs_at_risk: None,
             random_risk: None,
+            start_time_users: None,
         })
     }
 }
@@ -248,6 +249,7 @@ impl Capturer for MemoryCapturer {
             reasons: Vec::new(),
             happened: Vec::new(),
             not_covered: Vec::new(),
+            connections: Vec::new(),
             beside_tree: Vec::new(),
         })
     }

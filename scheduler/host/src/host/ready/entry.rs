@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::Incident;
+use tidepool_proto::mask::Disturbance;
 use tidepool_runtime::SandboxName;
 use tokio_util::sync::CancellationToken;
 
@@ -258,8 +259,8 @@ impl Claim {
 
     /// Describes a wait that is longer than that of any instance which nobody has asked for.
     pub(crate) fn describe_clock_jump(&self) -> Option<Incident> {
-        let is_long = |ms: &u64| Duration::from_millis(*ms) > MAX_UNASKED_WAIT;
-        (self.find_counted_wait().filter(is_long)).map(Incident::of_clock_jump)
+        let wait = Duration::from_millis(self.find_counted_wait()?);
+        (wait > MAX_UNASKED_WAIT).then(|| Disturbance::ClockJump(wait).judge())
     }
 
     /// Leaves the instance to its sandbox.

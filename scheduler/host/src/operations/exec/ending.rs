@@ -2,16 +2,17 @@
 //! durability and the command allow that. `Exec::run` calls this.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tidepool_basics::tasks;
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_proto::api::{
-    ExecEvent, ExecRequest, Incident, IncidentKind, Incidents, ResultDurability, SandboxState,
-    TurnInfo,
+    ExecEvent, ExecRequest, Incident, IncidentKind, ResultDurability, SandboxState, TurnInfo,
 };
+use tidepool_proto::mask::Disturbance;
 use tidepool_proto::turn::{ExitStatus, MAX_RERUN};
+use tidepool_runtime::SandboxError;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::clock::now_ms;
@@ -22,7 +23,7 @@ use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::guard::TurnGuard;
 use crate::sandbox::members::INIT_TIME;
 use crate::sandbox::open_jobs::JobTroubles;
-use crate::sandbox::{Sandbox, TurnState};
+use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 use crate::store::output::CommandOutput;
 use crate::turn::command::FinishedCommand;
 use crate::turn::deferred::Rerun;
@@ -46,6 +47,8 @@ pub(super) struct EndedCommand {
     pub(super) began_after: Option<TurnNo>,
     /// Closed when the client is gone.
     pub(super) client: mpsc::WeakSender<ExecEvent>,
+    /// The time for which the client has not taken the output.
+    pub(super) client_wait: Duration,
 }
 
 impl EndedCommand {
@@ -97,14 +100,30 @@ impl EndedCommand {
     ) -> Result<TurnInfo> {
         let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
         let TurnGuard { state, boundary } = guard;
-        let running = state.running.as_mut();
-        let running = running.filter(|r| r.instance.is_same(&*self.copy.instance));
-        let running = running.ok_or_else(|| sandbox.explain_end(&self.copy, self.started_ms))?;
-        let troubles = running.jobs.remove(key);
+        let is_own = |running: &&RunningSandbox| running.instance.is_same(&*self.copy.instance);
+        let running = state.running.as_ref().filter(is_own);
+        running.ok_or_else(|| sandbox.explain_end(&self.copy, self.started_ms))?;
+        // Its job is still open, so that a retry finds the job after a failure.
+        if self.may_have_been_frozen() {
+            sandbox.collect_incidents(host, state).await?;
+        } else if !sandbox.record.durability.is_default() {
+            // A result that comes before its checkpoint passes no other look.
+            sandbox.collect_shortages(host, state).await;
+        }
+        let newest = state.turn;
+        let running = sandbox.running_here(state)?;
+        let mut troubles = running.jobs.remove(key);
         let has_succeeded = output.status == ExitStatus::Code(0);
         let ledger = (running.ledger()).inspect(|ledger| ledger.end_command(key, has_succeeded));
-        let incidents = self.list_incidents(&troubles, has_succeeded).await;
+        for incident in self.list_own_incidents(&troubles, &output).await {
+            if incident.masked {
+                sandbox.note_incident_of(host, running, newest, incident.clone());
+            }
+            troubles.incidents.add(incident);
+        }
+        let incidents = troubles.incidents.clone();
         let freeze = incidents.find(IncidentKind::HostFreeze).cloned();
+        let freeze = freeze.filter(|own| !own.masked);
         let code = output.status.shell_code();
         let rerun = self
             .plan_rerun(state, &output)
@@ -149,25 +168,39 @@ impl EndedCommand {
         ))
     }
 
-    /// Lists the incidents of this command alone. The caller has begun the turn.
-    async fn list_incidents(&self, troubles: &JobTroubles, has_succeeded: bool) -> Incidents {
-        let frozen_ms = troubles.frozen_ms.max(self.ask_for_freezes().await);
-        let mut incidents = troubles.incidents.clone();
-        // `tidepool ssh` itself ends its helpers after a move.
-        let has_failed = !has_succeeded && !is_ssh_helper(&self.request);
-        incidents.extend(frozen_ms.map(|ms| Incident::of_freeze(ms, has_failed)));
-        incidents
+    fn may_have_been_frozen(&self) -> bool {
+        now_ms().saturating_sub(self.started_ms) >= LONG_FREEZE_MS || self.began_after.is_none()
     }
 
-    /// Init has seen all long freezes, also those for a slow checkpoint or a lapse of the lease.
-    async fn ask_for_freezes(&self) -> Option<u64> {
-        let is_short = now_ms().saturating_sub(self.started_ms) < LONG_FREEZE_MS;
-        if (is_short && self.began_after.is_some()) || self.sandbox.state() == SandboxState::Paused
-        {
-            return None;
+    /// Lists the incidents that only this command's job tells of. The caller has begun the turn.
+    async fn list_own_incidents(
+        &self,
+        troubles: &JobTroubles,
+        output: &CommandOutput,
+    ) -> Vec<Incident> {
+        let mut found = Vec::new();
+        // A reader of a background command may come late by its own choice.
+        if output.has_gap() && !self.request.background {
+            found.push(Disturbance::LostOutput);
         }
-        let asked = tokio::time::timeout(INIT_TIME, self.copy.init.read_freezes(&self.request.key));
-        asked.await.ok()?.ok().filter(|ms| *ms > 0)
+        let (mut frozen_ms, mut is_init_old) = (troubles.frozen_ms, false);
+        if self.may_have_been_frozen() && self.sandbox.state() != SandboxState::Paused {
+            let (init, key) = (&self.copy.init, &self.request.key);
+            let asked = async { tokio::join!(init.read_freezes(key), init.read_longest_hold(key)) };
+            if let Ok((sum_ms, hold_ms)) = tokio::time::timeout(INIT_TIME, asked).await {
+                frozen_ms = frozen_ms.max(sum_ms.ok().filter(|ms| *ms > 0));
+                is_init_old = matches!(hold_ms, Err(SandboxError::Refused { .. }));
+                let hold = Duration::from_millis(hold_ms.unwrap_or(0));
+                let by_host = Disturbance::Freeze(hold.saturating_sub(self.client_wait));
+                found.extend(Some(by_host).filter(|own| own.judge().masked));
+            }
+        }
+        // An init of 0.6 knows only the sum of a job's freezes.
+        found.extend(frozen_ms.map(Duration::from_millis).map(match is_init_old {
+            true => Disturbance::Freeze,
+            false => Disturbance::FreezesOfCommand,
+        }));
+        found.into_iter().map(Disturbance::judge).collect()
     }
 
     /// Returns whether a caller is going to read the incidents in the result.

@@ -17,12 +17,14 @@ pub(crate) mod rerun;
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use tidepool_basics::tasks;
 use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_proto::api::*;
+use tidepool_proto::exec_output::OutputOrder;
+use tidepool_proto::mask::Disturbance;
 use tidepool_proto::turn::{ExitStatus, RequestDigest, TurnRecord};
 use tidepool_proto::{ErrorReason, TurnNo};
 use tidepool_runtime::{
@@ -93,6 +95,7 @@ pub(crate) async fn run_exec(
         request,
         tx: tx.clone(),
         has_read_along: AtomicBool::new(false),
+        client_wait_us: AtomicU64::new(0),
     };
     let done = tasks::spawn(exec.run()).await;
     let last = match done.map_err(HostError::from).and_then(|done| done) {
@@ -124,6 +127,8 @@ struct Exec {
     tx: mpsc::Sender<ExecEvent>,
     /// The client has output of the job from the time when another request followed it.
     has_read_along: AtomicBool,
+    /// The time for which the client has not taken the output.
+    client_wait_us: AtomicU64,
 }
 
 impl Exec {
@@ -173,6 +178,7 @@ impl Exec {
             started_ms,
             began_after: is_new.then_some(turn_before),
             client: self.tx.downgrade(),
+            client_wait: Duration::from_micros(self.client_wait_us.load(Relaxed)),
         };
         let turn = Box::new(ended.end_turn(output).await?);
         if !turn.incidents.is_empty() {
@@ -342,11 +348,10 @@ impl Exec {
             // started anew.
             self.send_started(Some(turn), self.request.background, None)
                 .await;
-            for (stream, output) in [
-                (OutputStream::Stdout, &result.stdout),
-                (OutputStream::Stderr, &result.stderr),
-            ] {
-                send_journaled(&self.host.store, stream, output, &self.tx).await?;
+            let order = OutputOrder::read_from(&journaled.record.evidence);
+            send_journaled(&self.host.store, result, &order, &self.tx).await?;
+            if order.is_cut() && !self.has_read_along.load(Relaxed) {
+                info.add_incident(Disturbance::ReorderedReplay(turn).judge());
             }
         }
         Ok(ExecEvent::Exit {
@@ -412,7 +417,14 @@ impl Exec {
             request: self.digest,
             stdout,
             stderr,
+            order: OutputOrder::default(),
         }
+    }
+
+    async fn send_output(&self, stream: OutputStream, offset: u64, data: &[u8]) {
+        let since = Instant::now();
+        let _ = self.tx.send(output_event(stream, offset, data)).await;
+        (self.client_wait_us).fetch_add(since.elapsed().as_micros() as u64, Relaxed);
     }
 
     fn create_spool(&self) -> OutputSpool {
@@ -431,6 +443,7 @@ impl Exec {
         self.set_control(&job);
         self.send_started(None, !job.new, Some(job.pid)).await;
         let (mut stdout, mut stderr) = (self.create_spool(), self.create_spool());
+        let mut order = OutputOrder::default();
         let mut needs_client = self.request.stdin && !self.request.background;
         loop {
             let event = tokio::select! {
@@ -444,13 +457,13 @@ impl Exec {
             match event {
                 Some(JobEvent::Stdout { offset, data }) => {
                     stdout.push(offset, &data);
-                    let event = output_event(OutputStream::Stdout, offset, &data);
-                    let _ = self.tx.send(event).await;
+                    order.advance(OutputStream::Stdout, stdout.end());
+                    self.send_output(OutputStream::Stdout, offset, &data).await;
                 }
                 Some(JobEvent::Stderr { offset, data }) => {
                     stderr.push(offset, &data);
-                    let event = output_event(OutputStream::Stderr, offset, &data);
-                    let _ = self.tx.send(event).await;
+                    order.advance(OutputStream::Stderr, stderr.end());
+                    self.send_output(OutputStream::Stderr, offset, &data).await;
                 }
                 Some(JobEvent::Lost {
                     stderr: false, to, ..
@@ -468,6 +481,7 @@ impl Exec {
                         request: self.digest,
                         stdout,
                         stderr,
+                        order,
                     });
                 }
                 // The job goes on whatever becomes of a connection.

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use tidepool_fs::NullSink;
 use tidepool_proto::ErrorReason;
-use tidepool_proto::api::{ExecRequest, Incident};
+use tidepool_proto::api::ExecRequest;
+use tidepool_proto::mask::Disturbance;
 use tidepool_proto::turn::{ExecResult, RequestDigest, TurnRecord};
 use tidepool_runtime::{InitClient, JobEvent, JobRequest, SandboxError};
 
@@ -56,8 +57,11 @@ pub(crate) async fn rerun_command(
     METRICS.reruns.inc();
     let (name, number) = (&sandbox.record.name, turn.turn);
     tracing::info!(sandbox = %name, turn = %number, ?difference, "ran a journaled command again");
-    let incident = Incident::of_second_run(&format!("turn {number}"), difference.as_deref());
-    sandbox.note_incident(host, state, incident);
+    let second_run = Disturbance::SecondRun {
+        command: &format!("turn {number}"),
+        difference: difference.as_deref(),
+    };
+    sandbox.note_incident(host, state, second_run.judge());
     if let Some(difference) = difference {
         METRICS.diverged_reruns.inc();
         let command = shorten(&turn.command, MAX_COMMAND);
@@ -124,6 +128,7 @@ async fn run_job(
         request: RequestDigest([0; 32]),
         stdout,
         stderr,
+        order: Default::default(),
     };
     let result = output.into_result(&host.store.key, NullSink).await?;
     Ok(Outcome::Ended(result))

@@ -1,12 +1,16 @@
 //! Finds the incidents of a restore, and hands them to the new instance.
 
+use std::time::Duration;
+
 use tidepool_proto::api::{Incident, Incidents};
+use tidepool_proto::mask::Disturbance;
 use tidepool_proto::turn::TurnRecord;
 use tidepool_proto::turn_notes::TurnNote;
 
 use super::{Restore, Target};
 use crate::clock::now_ms;
-use crate::sandbox::TurnState;
+use crate::sandbox::record::SandboxRecord;
+use crate::sandbox::{RunningSandbox, TurnState};
 use crate::store::checkpoint_notes::CheckpointNotes;
 
 /// The reason for a restore.
@@ -29,11 +33,15 @@ impl Restore<'_> {
         state: &mut TurnState,
         target: &Target,
         newest: Option<&TurnRecord>,
-        is_asleep: bool,
+        record: &SandboxRecord,
     ) {
         let Some(running) = &mut state.running else {
             return;
         };
+        let (notes, is_asleep) = (&target.plan.notes, record.asleep_since_ms.is_some());
+        if notes.paused && !running.local.paused {
+            running.forget_freezes().await;
+        }
         let planned_end = newest.filter(|turn| turn.evidence.has_note(&TurnNote::LastOfInstance));
         let mut new = Incidents::default();
         if target.is_newest {
@@ -42,45 +50,81 @@ impl Restore<'_> {
                 .iter()
                 .for_each(|own| running.jobs.note_incident(own));
             running.local.untold.incidents = untold;
-            if let Some(last) =
-                planned_end.filter(|_| !running.local.paused && !running.jobs.is_empty())
-            {
-                let stopped_ms = now_ms().saturating_sub(last.started_ms);
+            running.local.inherit_mask(&notes.harm);
+            if let Some(last) = planned_end.filter(|_| !running.local.paused) {
+                let stopped = Duration::from_millis(now_ms().saturating_sub(last.started_ms));
                 // A sleep, and a stop that its user ends, count as a pause.
-                if is_asleep || !self.is_unattended() {
-                    running.count_pause(stopped_ms).await;
-                } else {
-                    running.jobs.note_freeze(stopped_ms);
-                }
+                let is_pause = is_asleep || !self.is_unattended();
+                let freeze = count_stop(running, stopped, is_pause).await;
+                new.extend(freeze.filter(|_| target.plan.manifest.processes.is_some()));
             }
         } else {
-            new.extend(target.plan.notes.harm.clone());
+            new.extend(notes.harm.clone());
         }
         match &self.occasion {
             Occasion::Setback(incident) => new.add(incident.clone()),
             Occasion::Return if planned_end.is_none() => {
-                new.add(Incident::of_failover("it has ended with its host"));
+                let why = "it has ended with its host";
+                new.add(Disturbance::Failover { why }.judge());
             }
             _ => {}
         }
-        let notes = &target.plan.notes;
-        let is_wanted = !self.is_unattended() && (target.files_only || notes.drops_memory);
-        new.extend(describe_lost_processes(notes).filter(|_| !is_wanted));
-        if let Some(why) = &self.dump_failure {
-            new.add(Incident::of_lost_processes(why));
+        let is_unasked = match is_asleep && target.is_newest {
+            true => record.is_sleep_unasked,
+            false => self.is_unattended(),
+        };
+        if is_unasked && target.plan.manifest.processes.is_some() {
+            new.extend(list_side_effects(running, notes));
         }
-        if self.is_unattended() && !target.is_newest {
-            new.add(Incident::of_older_checkpoint(target.stored.turn));
-        }
+        new.extend(self.list_losses(target));
         new.extend(target.clock_jump.clone());
         for incident in new {
             self.sandbox.note_incident(self.host, state, incident);
         }
     }
+
+    /// Lists the processes and the turns that stay behind against the user's wish.
+    fn list_losses(&self, target: &Target) -> Vec<Incident> {
+        let notes = &target.plan.notes;
+        let is_wanted = !self.is_unattended() && (target.files_only || notes.drops_memory);
+        let mut losses = Vec::from_iter(describe_lost_processes(notes).filter(|_| !is_wanted));
+        if let Some(why) = &self.dump_failure {
+            losses.push(Disturbance::LostProcesses { why }.judge());
+        }
+        if self.is_unattended() && !target.is_newest {
+            losses.push(Disturbance::OlderCheckpoint(target.stored.turn).judge());
+        }
+        losses
+    }
+}
+
+/// Counts the time between a planned end and this start. Returns it as a freeze if it masks.
+async fn count_stop(
+    running: &mut RunningSandbox,
+    stopped: Duration,
+    is_pause: bool,
+) -> Option<Incident> {
+    let stopped_ms = stopped.as_millis() as u64;
+    if is_pause {
+        if !running.jobs.is_empty() {
+            running.count_pause(stopped_ms).await;
+        }
+        return None;
+    }
+    running.jobs.note_freeze(stopped_ms);
+    Some(Disturbance::Freeze(stopped).judge()).filter(|freeze| freeze.masked)
+}
+
+/// Lists the changes that no restore of these processes can avoid.
+fn list_side_effects(running: &RunningSandbox, notes: &CheckpointNotes) -> Vec<Incident> {
+    let cut = (notes.connection.as_deref()).map(|to| Disturbance::CutConnection { to });
+    let users = running.start_time_users.as_deref();
+    let moved = users.map(|programs| Disturbance::NewStartTimes { programs });
+    Vec::from_iter(cut.into_iter().chain(moved).map(Disturbance::judge))
 }
 
 /// Describes the start of a checkpoint that lacks the processes which lived.
 pub(crate) fn describe_lost_processes(notes: &CheckpointNotes) -> Option<Incident> {
     let why = notes.lacks_processes.as_deref();
-    why.map(Incident::of_lost_processes)
+    why.map(|why| Disturbance::LostProcesses { why }.judge())
 }

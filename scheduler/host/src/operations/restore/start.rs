@@ -144,7 +144,7 @@ impl Restore<'_> {
         }
         state.turn = head.as_ref().map_or(TurnNo(0), |(_, _, turn)| *turn);
         state.previous = Some((target.checkpoint, target.stored.clone()));
-        self.note_incidents(state, target, newest_turn, record.asleep_since_ms.is_some())
+        self.note_incidents(state, target, newest_turn, &record)
             .await;
         // A rollback also undoes the turns that have changed nothing: their keys have to know.
         let undoes_turns = !target.is_newest && state.turn > target.stored.turn;
@@ -164,10 +164,7 @@ impl Restore<'_> {
                 .write_pause(state.epoch, None)
                 .await?;
         } else if record.asleep_since_ms.is_some() {
-            sandbox
-                .in_store(&host.store)
-                .write_sleep(state.epoch, None)
-                .await?;
+            sandbox.in_store(&host.store).end_sleep(state.epoch).await?;
         }
         Ok(fetched)
     }
@@ -274,6 +271,7 @@ impl Restore<'_> {
             // Also after a user's restore of the files alone: the command did not cause its end.
             incidents.extend(describe_lost_processes(&target.plan.notes));
             record.evidence.add_incidents(&incidents);
+            record.evidence.add_mask(&state.read_mask());
             record.result = Some(ExecResult {
                 status: ExitStatus::Signal(libc::SIGKILL as u8),
                 stdout: Output::Inline(Vec::new()),

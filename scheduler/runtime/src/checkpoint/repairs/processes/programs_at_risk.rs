@@ -19,6 +19,8 @@ const MAX_FILE_BYTES: u64 = 64 << 20;
 const WARNING_FILE: &str = "programs-at-risk";
 /// The file in the bundle with the warning about random numbers, which not every restore needs.
 const RANDOM_FILE: &str = "random-numbers-at-risk";
+/// The file in the bundle that names the programs which depend on start times.
+const START_TIMES_FILE: &str = "start-times-at-risk";
 const NOTABLE_CPU_TIME: Duration = Duration::from_millis(500);
 const MAX_NAMED: usize = 8;
 /// Parts of the paths of mapped files that have a cryptographic generator in the process's memory.
@@ -88,7 +90,11 @@ pub(crate) fn note_risks(host_pids: &[i32], images: &Path, bundle: &Path) -> io:
         }
     }
     found.iter().try_for_each(|(risk, names)| {
-        let text = risk.describe(&join_names(names));
+        let programs = join_names(names);
+        let text = risk.describe(&programs);
+        if *risk == Risk::StartTimes {
+            fs::write(bundle.join(START_TIMES_FILE), programs)?;
+        }
         match risk {
             Risk::RandomNumbers => fs::write(bundle.join(RANDOM_FILE), text),
             Risk::StartTimes | Risk::CpuClocks => append_warning(bundle, &text),
@@ -141,6 +147,10 @@ fn append_warning(bundle: &Path, text: &str) -> io::Result<()> {
 
 pub(crate) fn read_random_risk(bundle: &Path) -> Option<String> {
     fs::read_to_string(bundle.join(RANDOM_FILE)).ok()
+}
+
+pub(crate) fn read_start_time_users(bundle: &Path) -> Option<String> {
+    fs::read_to_string(bundle.join(START_TIMES_FILE)).ok()
 }
 
 /// Reads the other warnings that the restore of a sandbox left.

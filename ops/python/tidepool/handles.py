@@ -1,0 +1,83 @@
+"""The requests of one handle on a sandbox. They name the owner that the handle knows, and their
+responses keep the handle's mask up to date.
+
+`AsyncSandbox` makes a `SandboxApi`, and shares it with its files, commands and ports.
+"""
+
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import httpx
+
+from .api import Api
+from .changes import REPLAYED_HEADER, Change
+from .errors import MaskedError, TidepoolError
+from .incidents import REPLAY_AFTER_CHANGE, Incident, SeenIncidents, parse_incidents
+from .records import Json
+
+# No owner has this name.
+NO_OWNER = "-"
+
+
+class SandboxApi(Api):
+    """Uses the connections of `base`."""
+
+    def __init__(self, base: Api, sandbox_id: str) -> None:
+        self.base = base
+        self.hosts, self.watchdog, self.orphans = base.hosts, base.watchdog, base.orphans
+        self.retry_for, self.raises_on_mask = base.retry_for, base.raises_on_mask
+        self.has_answered = True
+        self.owner = NO_OWNER
+        self.seen = SeenIncidents(sandbox_id)
+        self._id = sandbox_id
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return SandboxApi, (self.base, self._id), (self.owner, self.seen)
+
+    def __setstate__(self, state: Any) -> None:
+        self.owner, self.seen = state
+
+    def list_headers(self) -> dict[str, str]:
+        return {"Tidepool-Owner": self.owner}
+
+    def note_description(self, info: Json) -> None:
+        self.seen.add(parse_incidents(info, "mask"))
+
+    @asynccontextmanager
+    async def open(
+        self, method: str, path: str, *, change: Change | None = None, **options: Any
+    ) -> AsyncIterator[httpx.Response]:
+        if change and not change.key and not change.is_harmless:
+            # It may take effect even if it fails.
+            self.seen.note_change_without_key()
+        options["headers"] = self.list_headers()
+        async with self.base.open(method, path, change=change, **options) as response:
+            if "Tidepool-Masked" in response.headers and not self.seen.is_masked:
+                self.note_description(await self.base.call("GET", f"sandboxes/{self._id}"))
+            if change and change.key:
+                is_replay = response.headers.get(REPLAYED_HEADER) == "true"
+                await self.note_key(change.key, is_replay=is_replay)
+            yield response
+
+    async def note_key(self, key: str, *, is_replay: bool) -> tuple[Incident, ...]:
+        """Masks a replay that comes too late for the state, and returns that incident."""
+        if not (self.seen.use_key(key) and is_replay):
+            return ()
+        await self.add_to_mask(REPLAY_AFTER_CHANGE)
+        return (REPLAY_AFTER_CHANGE,)
+
+    async def add_to_mask(self, incident: Incident) -> None:
+        """Gives forks and other handles an incident that only this handle has seen."""
+        self.seen.add([incident])
+        fields = {"kind": incident.kind, "masked": True, "message": incident.message}
+        try:
+            await self.call("POST", f"sandboxes/{self._id}/mask", json=fields, needs=self._id)
+        except TidepoolError as error:
+            message = "only this handle knows that sandbox %s is masked: %s"
+            logging.getLogger("tidepool").warning(message, self.seen.name, error)
+
+    def raise_if_masked(self) -> None:
+        if self.raises_on_mask and self.seen.is_masked:
+            raise MaskedError(self.seen.name, tuple(one for one in self.seen.all if one.masked))

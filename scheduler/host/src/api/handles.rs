@@ -1,0 +1,102 @@
+//! The requests of a trainer's handle on a sandbox: its take-over and its mask. `api::router`
+//! includes these routes, and puts [`serve_handle`] around those that the sandbox's host answers.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, Request, State};
+use axum::http::{HeaderMap, HeaderValue, Method};
+use axum::middleware::Next;
+use axum::response::Response;
+use tidepool_basics::tasks;
+use tidepool_host_client::{MASKED, OWNER};
+use tidepool_proto::api::{Incident, Incidents, SandboxInfo, TakeOver};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::actor::Actor;
+use crate::error::Result;
+use crate::host::Host;
+use crate::operations::{masks, owners};
+
+pub(super) fn list_quiet_routes() -> OpenApiRouter<Arc<Host>> {
+    OpenApiRouter::new().routes(routes!(take_over))
+}
+
+pub(super) fn list_waking_routes() -> OpenApiRouter<Arc<Host>> {
+    OpenApiRouter::new().routes(routes!(add_to_mask))
+}
+
+/// Returns the owner that the client of a request knows, if that client takes part in take-overs.
+pub(super) fn read_owner(headers: &HeaderMap) -> Option<String> {
+    let owner = headers.get(OWNER)?;
+    Some(String::from_utf8_lossy(owner.as_bytes()).into_owned())
+}
+
+/// Refuses a handle whose sandbox another client has taken over, and tells a handle of a mask.
+pub(super) async fn serve_handle(
+    State(host): State<Arc<Host>>,
+    Path(parameters): Path<HashMap<String, String>>,
+    request: Request,
+    next: Next,
+) -> Result<Response> {
+    let which = parameters.get("sandbox").map_or("", String::as_str);
+    let Some(owner) = read_owner(request.headers()) else {
+        return Ok(next.run(request).await);
+    };
+    let sandbox = host.sandboxes.find_or_learn(which).await?;
+    owners::check_owner(&host, &sandbox, &owner).await?;
+    // A reward may be read from a file, long after the last turn.
+    if request.method() == Method::GET {
+        masks::refresh_mask(&host, &sandbox).await;
+    }
+    let mut response = next.run(request).await;
+    if sandbox.is_masked_here() {
+        (response.headers_mut()).insert(MASKED, HeaderValue::from_static("true"));
+    }
+    Ok(response)
+}
+
+/// Takes a sandbox over from earlier clients.
+///
+/// From now on, a request whose header `Tidepool-Owner` has another name is a conflict with the
+/// reason `taken_over`. Requests without that header pass, and running commands go on.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/take-over", tag = "sandboxes",
+    request_body = TakeOver, responses((status = 200, body = SandboxInfo)),
+)]
+async fn take_over(
+    State(host): State<Arc<Host>>,
+    actor: Actor,
+    Path(name): Path<String>,
+    Json(TakeOver { owner }): Json<TakeOver>,
+) -> Result<Json<SandboxInfo>> {
+    let take = async move {
+        let info = owners::take_over(&host, &name, owner).await?;
+        let event = actor.did(
+            "sandbox.taken_over",
+            format!("took sandbox {} over", info.name),
+        );
+        host.events.note(event.about(&info.name, info.id));
+        Ok(Json(info))
+    };
+    tasks::spawn(take).await?
+}
+
+/// Masks a sandbox for an incident that only a client has seen.
+///
+/// It takes a checkpoint with the new mask, and returns that mask.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/mask", tag = "sandboxes",
+    request_body = Incident, responses((status = 200, body = Vec<Incident>)),
+)]
+async fn add_to_mask(
+    State(host): State<Arc<Host>>,
+    Path(name): Path<String>,
+    Json(incident): Json<Incident>,
+) -> Result<Json<Incidents>> {
+    let sandbox = host.sandboxes.find(&name)?;
+    let add = async move { masks::add_to_mask(&host, &sandbox, incident).await };
+    tasks::spawn(add).await?.map(Json)
+}

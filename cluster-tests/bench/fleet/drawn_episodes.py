@@ -59,7 +59,7 @@ class Episode:
 def script_server(server: str, connects: str, streams: str) -> tuple[str, str]:
     """Returns a script that starts the server, and a script that prints its next answer."""
     if server == "shell":
-        start = f"mkfifo in out; ({SHELL_SERVER}) 3<>in 4<>out {streams} &"
+        start = f"mkfifo in out; exec 3<>in 4<>out; ({SHELL_SERVER}) {streams} &"
         return start, "echo 1<>in; head -n 1 <>out"
     program = (
         ["python3", "-c", PYTHON_SERVER] if server == "python" else ["node", "-e", NODE_SERVER]

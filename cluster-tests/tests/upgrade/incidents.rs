@@ -34,6 +34,7 @@ fn incidents_and_exit_codes_of_the_last_release_open_whole() {
     assert_eq!(list_told(&host, "told"), [""; 0]);
     assert_eq!(list_told(&host, "untold"), [LOSS]);
     assert_eq!(list_told(&host, "untold"), [""; 0]);
-    assert_eq!(read_mask(&host, "untold"), ["processes_lost"]);
     assert_eq!(host.cli(["wait", "job"]).code, 77);
+    host.use_release(None);
+    assert_eq!(read_mask(&host, "untold"), ["processes_lost"]);
 }

@@ -79,13 +79,20 @@ fn checkpoints_keep_the_mask_forks_and_merges_inherit_it_and_a_rollback_restores
 fn long_freeze_between_commands_masks_only_a_sandbox_with_a_process() {
     let host = SharedHost::borrow();
     let ids = ["server", "empty"].map(|name| id_of(&host.create(name)));
+    let journaled = id_of(&run(
+        &host,
+        "sandbox create quick small --durability journaled",
+    ));
     host.create("clock");
     start_counter(&host, "server");
-    let freezers = ids.map(|id| find_freezer(&host, &id));
+    start_counter(&host, "quick");
+    run(&host, "checkpoint create quick");
+    let freezers = [&ids[0], &ids[1], &journaled].map(|id| find_freezer(&host, id));
     let freeze = |state| freezers.iter().try_for_each(|at| std::fs::write(at, state));
     freeze("1").unwrap();
     host.cli("exec clock --timeout 6s -- sleep 999".split(' '));
     freeze("0").unwrap();
+    assert_eq!(read_mask(&host, "quick"), ["host_freeze"]);
     run(&host, "fork server fork");
     assert_eq!(read_mask(&host, "fork"), ["host_freeze"]);
     assert_eq!(read_mask(&host, "server"), ["host_freeze"]);

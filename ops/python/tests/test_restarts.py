@@ -64,12 +64,16 @@ def test_keyed_changes_happen_once(client, sandbox, tmp_path):
 
 def test_keyed_removals_spare_what_came_later(client):
     name = f"keyed-{uuid.uuid4().hex}"
-    client.create_volume(name, key=f"{name} create").remove(key=f"{name} remove")
+    client.create_volume(name, key=f"{name}-create").remove(key=f"{name}-remove")
     assert client.remove_sandboxes(labels={"run": name}, key=name) == []
     volume = client.create_volume(name)
     with client.create(IMAGE, labels={"run": name}) as later:
-        volume.remove(key=f"{name} remove")
+        volume.remove(key=f"{name}-remove")
         assert client.remove_sandboxes(labels={"run": name}, key=name) == []
+        volume.remove_path("/out", key=f"{name}-clean")
+        volume.write("/out", "kept")
+        volume.remove_path("/out", key=f"{name}-clean")
+        assert volume.read("/out") == b"kept"
         assert (later.describe().state, volume.describe().name) == ("running", name)
     volume.remove()
 

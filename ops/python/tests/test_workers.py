@@ -71,7 +71,7 @@ def test_async_handles_work_in_one_event_loop_after_another(graded):
     client = AsyncClient()
     sandbox = asyncio.run(client.get(graded[1].id))
     copies = [pickle.loads(pickle.dumps(sandbox)) for _ in range(2)]
-    assert copies[0]._api is copies[1]._api
+    assert copies[0]._api.base is copies[1]._api.base
     for handle in [sandbox, *copies]:
         assert asyncio.run(read_reward(client, handle)) == b"1"
 

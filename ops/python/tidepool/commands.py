@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Any, TypedDict
 from urllib.parse import quote
 
-from .api import Retry, choose_key, describe_cut_answer, read_lines, read_result
+from .api import Api, Retry, choose_key, describe_cut_answer, read_lines, read_result
 from .changes import REPLAYED_HEADER, Change
 from .errors import InvalidError, NotFoundError
 from .handles import SandboxApi
@@ -72,7 +72,7 @@ class AsyncCommand:
 
     def __init__(
         self,
-        api: SandboxApi,
+        api: Api,
         sandbox_id: str,
         request: Json,
         stdin_bytes: int = 0,
@@ -81,7 +81,8 @@ class AsyncCommand:
         """`change` is None for a command that another handle has started."""
         self.key: str = request["key"]
         self.argv: list[str] = request["argv"]
-        self._api = api
+        # A pickle of release 0.6 has a plain `Api`.
+        self._api = api if isinstance(api, SandboxApi) else SandboxApi(api, sandbox_id)
         self._sandbox_id = sandbox_id
         self._request = request
         self._stdin_bytes = stdin_bytes

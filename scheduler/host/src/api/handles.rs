@@ -47,11 +47,15 @@ pub(super) async fn serve_handle(
     };
     let sandbox = host.sandboxes.find_or_learn(which).await?;
     owners::check_owner(&host, &sandbox, &owner).await?;
-    // A reward may be read from a file, long after the last turn.
-    if request.method() == Method::GET {
+    // A reward may be read from a file long after the last turn, and that read may wait for a thaw.
+    let is_read = request.method() == Method::GET;
+    if is_read {
         masks::refresh_mask(&host, &sandbox).await;
     }
     let mut response = next.run(request).await;
+    if is_read {
+        masks::refresh_mask(&host, &sandbox).await;
+    }
     if sandbox.is_masked_here() {
         (response.headers_mut()).insert(MASKED, HeaderValue::from_static("true"));
     }

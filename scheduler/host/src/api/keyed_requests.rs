@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::{HeaderName, HeaderValue, Method, header};
+use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -16,10 +16,12 @@ use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 use tidepool_basics::tasks;
 use tidepool_host_client::{MAX_DOCUMENT, REPLAYED};
+use tidepool_proto::ErrorKind;
 use tidepool_proto::api::Event;
 use tokio::sync::mpsc;
 
 use super::actor::Actor;
+use super::member::Member;
 use super::responses::{LINES, encode_line};
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
@@ -41,6 +43,8 @@ struct KeyedRequest {
     request: String,
     /// It lists the sandboxes that its client is going to remove.
     is_selection: bool,
+    /// Finding nothing counts as its result, since a repeat could remove a newer object.
+    may_remove: bool,
 }
 
 pub(super) async fn answer_once(
@@ -59,6 +63,10 @@ pub(super) async fn answer_once(
     };
     let key = String::from_utf8_lossy(key.as_bytes()).into_owned();
     check_key(&key)?;
+    if (request.extensions().get()).is_some_and(Member::is_read_only) {
+        let text = "this token is read-only, and so cannot use a key";
+        return Err(HostError::new(ErrorKind::Denied, text));
+    }
     let (sandbox, route) = match path.strip_prefix("/v1/sandboxes/") {
         Some(rest) => {
             let (which, route) = rest.split_once('/').unwrap_or((rest, ""));
@@ -67,12 +75,14 @@ pub(super) async fn answer_once(
         }
         None => (None, path.as_str()),
     };
-    let fingerprint = request.headers().get(FINGERPRINT);
-    let digest = blake3::hash(fingerprint.map_or(&[], HeaderValue::as_bytes));
+    let fingerprint = (request.headers().get(FINGERPRINT)).map_or(&[][..], HeaderValue::as_bytes);
+    let query = request.uri().query().unwrap_or_default();
+    let digest = blake3::hash(&[query.as_bytes(), fingerprint].join(&b' '));
     let keyed = KeyedRequest {
         row: host.store.locate_response(sandbox, actor.team(), &key),
         request: format!("{} {route} {}", request.method(), &digest.to_hex()[..32]),
         is_selection,
+        may_remove: request.method() == Method::DELETE || path.ends_with("/files"),
         host,
     };
     match keyed.host.store.find_response(&keyed.row).await? {
@@ -80,7 +90,11 @@ pub(super) async fn answer_once(
         None => tasks::spawn(async { keyed.keep(next.run(request).await).await }).await?,
         Some(first) if first.request == keyed.request => {
             let content_type = [(header::CONTENT_TYPE, first.content_type)];
-            Ok(([(REPLAYED, "true")], content_type, first.body).into_response())
+            let status = match first.has_found_nothing {
+                true => StatusCode::NOT_FOUND,
+                false => StatusCode::OK,
+            };
+            Ok((status, [(REPLAYED, "true")], content_type, first.body).into_response())
         }
         Some(_) => Err(HostError::conflict(format!(
             "key {key} belongs to another request; choose another key, or repeat that request \
@@ -92,7 +106,8 @@ pub(super) async fn answer_once(
 impl KeyedRequest {
     /// Lets a success reach the client only once its row is stored.
     async fn keep(self, response: Response) -> Result<Response> {
-        if !response.status().is_success() {
+        let has_found_nothing = self.may_remove && response.status() == StatusCode::NOT_FOUND;
+        if !response.status().is_success() && !has_found_nothing {
             return Ok(response);
         }
         let (mut head, body) = response.into_parts();
@@ -105,7 +120,8 @@ impl KeyedRequest {
             let body = body.map_err(HostError::caused_by)?;
             let selection = self.is_selection.then(|| shorten_listing(&body));
             let kept = selection.transpose()?.unwrap_or_else(|| body.clone());
-            self.store(content_type.unwrap_or_default(), &kept).await?;
+            self.store(content_type.unwrap_or_default(), &kept, has_found_nothing)
+                .await?;
             return Ok(Response::from_parts(head, body.into()));
         }
         let (tx, mut lines) = mpsc::channel(QUEUED_EVENTS);
@@ -122,7 +138,7 @@ impl KeyedRequest {
             while let Some(end) = unsent.iter().position(|byte| *byte == b'\n') {
                 let mut line = Bytes::from_iter(unsent.drain(..=end));
                 if line.starts_with(DONE)
-                    && let Err(e) = self.store(LINES, &line).await
+                    && let Err(e) = self.store(LINES, &line, false).await
                 {
                     line = encode_line(&Event::<()>::Error { error: e.to_api() });
                 }
@@ -131,8 +147,9 @@ impl KeyedRequest {
         }
     }
 
-    async fn store(&self, content_type: &str, body: &[u8]) -> Result<()> {
+    async fn store(&self, content_type: &str, body: &[u8], has_found_nothing: bool) -> Result<()> {
         let response = KeptResponse {
+            has_found_nothing,
             request: self.request.clone(),
             content_type: content_type.to_owned(),
             body: String::from_utf8_lossy(body).into_owned(),

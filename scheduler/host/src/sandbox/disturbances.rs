@@ -41,7 +41,7 @@ impl Sandbox {
     }
 
     /// Notes the shortages that have hit the sandbox. It asks nobody inside.
-    pub(crate) async fn collect_shortages(&self, host: &HostContext, state: &mut TurnState) {
+    async fn collect_shortages(&self, host: &HostContext, state: &mut TurnState) {
         if let Some(running) = &state.running
             && host.disks.space.is_squeezing()
         {
@@ -96,13 +96,11 @@ impl Sandbox {
 }
 
 impl RunningSandbox {
-    /// Returns `None` if an init cannot be reached. An init that stays silent is frozen right now.
+    /// Returns `None` if an init does not respond, as when its own sandbox starves it.
     async fn read_longest_freeze(&self) -> Option<Duration> {
         let members = self.list_members();
         let asked = join_all(members.iter().map(|own| own.init.read_longest_freeze()));
-        let Ok(responses) = tokio::time::timeout(LONG_FREEZE, asked).await else {
-            return Some(LONG_FREEZE);
-        };
+        let responses = tokio::time::timeout(LONG_FREEZE, asked).await.ok()?;
         let lengths = responses.into_iter().map(|response| match response {
             // An init of 0.6 tells only of the freezes during a command, at that command's end.
             Err(SandboxError::Refused { .. }) => Some(Duration::ZERO),

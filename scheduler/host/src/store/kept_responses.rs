@@ -18,6 +18,8 @@ pub(crate) struct KeptResponse {
     pub(crate) content_type: String,
     /// A document, or the last line of a stream.
     pub(crate) body: String,
+    /// The status is 404.
+    pub(crate) has_found_nothing: bool,
     pub(crate) at_ms: u64,
 }
 

@@ -104,11 +104,9 @@ impl EndedCommand {
         let running = state.running.as_ref().filter(is_own);
         running.ok_or_else(|| sandbox.explain_end(&self.copy, self.started_ms))?;
         // Its job is still open, so that a retry finds the job after a failure.
-        if self.may_have_been_frozen() {
+        // A result that comes before its checkpoint passes no other look.
+        if self.may_have_been_frozen() || !sandbox.record.durability.is_default() {
             sandbox.collect_incidents(host, state).await?;
-        } else if !sandbox.record.durability.is_default() {
-            // A result that comes before its checkpoint passes no other look.
-            sandbox.collect_shortages(host, state).await;
         }
         let newest = state.turn;
         let running = sandbox.running_here(state)?;

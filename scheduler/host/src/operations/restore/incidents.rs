@@ -56,7 +56,11 @@ impl Restore<'_> {
                 // A sleep, and a stop that its user ends, count as a pause.
                 let is_pause = is_asleep || !self.is_unattended();
                 let freeze = count_stop(running, stopped, is_pause).await;
-                new.extend(freeze.filter(|_| target.plan.manifest.processes.is_some()));
+                // Before a setback, the sandbox may have run for long without a further turn.
+                let has_stood = !matches!(self.occasion, Occasion::Setback(_));
+                new.extend(
+                    freeze.filter(|_| has_stood && target.plan.manifest.processes.is_some()),
+                );
             }
         } else {
             new.extend(notes.harm.clone());

@@ -89,6 +89,13 @@ def test_replay_after_a_change_without_a_key_masks_the_sandbox(client, sandbox):
     assert [incident.kind for incident in client.get(sandbox.name).describe().mask] == ["replay"]
 
 
+def test_fork_that_is_replayed_after_a_change_without_a_key_is_masked(client, sandbox):
+    with sandbox.fork(key="grader") as first:
+        again = client.get(sandbox.name)
+        again.files.write("task", "new")
+        assert again.fork(key="grader").masked and client.get(first.name).masked
+
+
 def test_take_over_shuts_out_only_earlier_handles(client, sandbox):
     new = client.get(sandbox.name)
     new.take_over()

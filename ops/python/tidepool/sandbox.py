@@ -434,14 +434,18 @@ class AsyncSandbox:
             if not key:
                 await remove_forks(self._api.base, made)
 
-        forks = []
+        forks: list[AsyncSandbox] = []
+        late: tuple[Incident, ...] = ()
         for made in await self._api.orphans.guard(name, making, abandon):
             info = made["sandbox"]
             self._renewer.begin(info["id"], info.get("lifetime"))
             forks.append(AsyncSandbox(self._api.base, info, renewer=self._renewer))
             restored = forks[-1]._note_restore(made)
             if key:
-                await self._api.note_key(f"{name} {key}", is_replay=is_replay(restored))
+                late += await self._api.note_key(f"{name} {key}", is_replay=is_replay(restored))
+            # An earlier fork lacks the new change of its parent.
+            for incident in late:
+                await forks[-1]._api.add_to_mask(incident)
         return forks
 
     async def _note_own_restore(self, fields: Json, key: str | None) -> RestoreInfo:

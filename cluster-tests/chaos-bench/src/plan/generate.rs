@@ -227,21 +227,23 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
     script
 }
 
+/// Inserts an operation after one of 200 steps, and after one of `rarity` starts of a fault.
+fn insert_operation(steps: &mut Vec<Step>, operation: Operation, rarity: u64, random: &mut Random) {
+    for step in std::mem::take(steps) {
+        steps.push(step);
+        let is_fault = matches!(step.operation, Operation::Fault(_));
+        if random.one_in(if is_fault { rarity } else { 200 }) {
+            steps.push(Step { operation, ..step });
+        }
+    }
+}
+
 fn add_trainers(Script { setup, steps }: &mut Script, seed: u64) {
     let random = &mut Random::new(seed.rotate_left(24) ^ 111);
     if seed % 2 == 1 {
         setup.host_options.push("--mask-cpu-wait=30".into());
     }
-    for step in std::mem::take(steps) {
-        steps.push(step);
-        let is_fault = matches!(step.operation, Operation::Fault(_));
-        if random.one_in(if is_fault { 8 } else { 200 }) {
-            steps.push(Step {
-                operation: Operation::RestartTrainer,
-                ..step
-            });
-        }
-    }
+    insert_operation(steps, Operation::RestartTrainer, 8, random);
 }
 
 fn add_habits_of_docker(Script { setup, steps }: &mut Script, seed: u64) {
@@ -252,16 +254,7 @@ fn add_habits_of_docker(Script { setup, steps }: &mut Script, seed: u64) {
             options.extend(settings.split(' ').map(String::from));
         }
     }
-    for step in std::mem::take(steps) {
-        steps.push(step);
-        let is_fault = matches!(step.operation, Operation::Fault(_));
-        if random.one_in(if is_fault { 10 } else { 200 }) {
-            steps.push(Step {
-                operation: Operation::RunDetached,
-                ..step
-            });
-        }
-    }
+    insert_operation(steps, Operation::RunDetached, 10, random);
 }
 
 /// Some drains become the notice of a cloud, so that they meet what planned stops meet.

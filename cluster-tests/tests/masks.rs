@@ -202,7 +202,9 @@ fn wait_for_cpus_masks_only_if_others_cause_it() {
 fn output_comes_through_filters_and_a_replay_keeps_its_order() {
     let host = SharedHost::borrow();
     host.create("a");
-    for filter in ["tee /log", "sort | cat", "python3 -c \"print(input())\""] {
+    let with_children = "while read l; do echo $(/bin/echo $l; sleep .05); done";
+    let python = "python3 -c \"print(input())\"";
+    for filter in ["tee /log", "sort | cat", python, with_children] {
         let script = format!("bash -c 'sleep 999 2>&- >&- & exec > >({filter}); echo reward'");
         for _ in 0..3 {
             assert_eq!(stdout_of(&host.exec("a", &script)), "reward\n");

@@ -8,8 +8,8 @@
 
 // A registered sandbox: a cell of SANDBOXES, mapped into the loader's memory.
 //
-// The loader writes the first cache line, except `full` and `no_space`; the programs write the rest.
-// Counters only grow, so no increment is lost. Only `rings` is reset, when the loader claims the cell.
+// The programs write `full`, `no_space` and all but the first cache line; the loader the rest.
+// Counters only grow, so no increment is lost. The loader resets only `rings`, at its claim.
 struct sandbox {
 	u32 pid_ns; // 0 if the cell is free; written last when it is claimed
 	u32 slot;   // never used twice while the programs are loaded

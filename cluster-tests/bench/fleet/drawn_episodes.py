@@ -7,8 +7,10 @@ from dataclasses import dataclass
 
 from outside import OUTSIDE_ADDRESS, OUTSIDE_PORT
 
-# The tests sleep for a second. The rest is slack for a freeze or a wait that does not mask.
-INNER_LIMIT_S = 9
+# The tests sleep for one of these times. The longer tests still run when a host loses its lease.
+TEST_TIMES_S = [1, 7]
+# Their time limit adds this slack for a freeze or a wait that does not mask.
+SLACK_S = 8
 WRITTEN_MIB = 48
 
 # Each server counts its requests in memory. Its argument says how it asks the outside.
@@ -41,7 +43,12 @@ net.createServer(asker => {{
   }}).write("?");
 }}).listen(80, "127.0.0.1", () => require("fs").writeFileSync("ready", ""));"""
 SHELL_SERVER = "n=0; while read -r <&3; do echo $((++n)):42 >&4; done"
-FILTERS = ["tee log", "sed s/^/test:/", "python3 -c 'print(open(0).read(), end=\"\")'"]
+FILTERS = [
+    "tee log",
+    "sed s/^/test:/",
+    "python3 -c 'print(open(0).read(), end=\"\")'",
+    'while read -r line; do echo "$(date +%C) $line"; done',
+]
 
 
 @dataclass(frozen=True)
@@ -84,10 +91,11 @@ def draw_episode(seed: int, may_have_network: bool) -> Episode:
     if dice.random() < 0.25:
         tests.append(f"head -c {WRITTEN_MIB}M /dev/zero >data; wc -c <data; rm data")
         expected.append(str(WRITTEN_MIB << 20))
-    suite = "; ".join(["for _ in 1 2 3 4; do sleep .25; done", *tests])
+    seconds = dice.choice(TEST_TIMES_S)
+    suite = "; ".join([f"for _ in 1 2 3 4; do sleep {seconds / 4}; done", *tests])
     grader = [
         "echo START >&2",
-        f"said=$(timeout {INNER_LIMIT_S} bash -c {shlex.quote(suite)} | xargs)",
+        f"said=$(timeout {seconds + SLACK_S} bash -c {shlex.quote(suite)} | xargs)",
         f'[ "$said" = "{" ".join(expected)}" ]; echo "$said: reward $((! $?))"',
         "echo END >&2",
     ]

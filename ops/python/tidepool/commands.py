@@ -17,7 +17,7 @@ from .api import Api, Retry, choose_key, describe_cut_answer, read_lines, read_r
 from .changes import REPLAYED_HEADER, Change
 from .errors import InvalidError, NotFoundError
 from .handles import SandboxApi
-from .incidents import UNDONE_RUN, Incident, merge_incidents
+from .incidents import LOST_OUTPUT, UNDONE_RUN, Incident, merge_incidents
 from .output import ExecProgress, collect_result
 from .records import ExecEvent, ExecResult, Exit, Json, Started
 
@@ -96,6 +96,12 @@ class AsyncCommand:
 
     async def stream(self) -> AsyncGenerator[ExecEvent, None]:
         """Yields `Started`, the output, and `Exit`. A late reader may miss early output."""
+        async with aclosing(self._follow(may_be_late=True)) as events:
+            async for event in events:
+                yield event
+
+    async def _follow(self, *, may_be_late: bool) -> AsyncGenerator[ExecEvent, None]:
+        """Unless the reader may be late by its own choice, a gap in the output masks."""
         # At the plain route, an older host would ignore these fields.
         is_strict = self._request.get("service") or self._request.get("refuse_undone")
         prefix = "strict/" if is_strict else ""
@@ -111,6 +117,9 @@ class AsyncCommand:
                         if isinstance(event, Started):
                             own += await self._note_start(event)
                         elif isinstance(event, Exit):
+                            if progress.has_gap and not may_be_late:
+                                await self._api.add_to_mask(LOST_OUTPUT)
+                                own += (LOST_OUTPUT,)
                             event = await self._note_exit(event, own)
                         yield event
                     retry.note_progress()
@@ -209,7 +218,8 @@ async def stream_with_input(
     """Sends the input while it reads the output, and again if the command starts anew."""
     request = request | {"background": True, "stdin": True}
     tasks: set[asyncio.Future[Any]] = set()
-    async with aclosing(AsyncCommand(api, sandbox_id, request, 0, change).stream()) as events:
+    command = AsyncCommand(api, sandbox_id, request, 0, change)
+    async with aclosing(command._follow(may_be_late=False)) as events:
         try:
             while True:
                 tasks.add(reading := asyncio.ensure_future(anext(events, None)))

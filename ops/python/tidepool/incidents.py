@@ -45,6 +45,9 @@ def describe_second_run(*, has_changed: bool) -> Incident:
 UNDONE_RUN = Incident(
     "second_run", True, "the first run of the command was undone, and it ran again"
 )
+LOST_OUTPUT = Incident(
+    "output_lost", True, "output of the command was lost while its host did not read it"
+)
 REPLAY_AFTER_CHANGE = Incident(
     "replay", True, "a used key has replayed its result after a new change without a key"
 )

@@ -55,6 +55,10 @@ class ExecProgress:
                 raise parse_error(line["error"])
         return []
 
+    @property
+    def has_gap(self) -> bool:
+        return any(progress.has_gap for progress in self._streams.values())
+
     def _is_behind(self) -> bool:
         return any(progress.is_behind for progress in self._streams.values())
 
@@ -110,7 +114,6 @@ class ExecProgress:
 
     def _parse_exit(self, line: Json) -> Exit:
         turn = line["turn"]
-        has_gap = any(progress.has_gap for progress in self._streams.values())
         has_changed = self._has_changed or bool(self._voided)
         incidents = parse_incidents(turn)
         if has_changed or self._has_run_again:
@@ -120,7 +123,7 @@ class ExecProgress:
         return Exit(
             code=parse_status(line["status"]),
             timed_out=line["status"] == "timed_out",
-            truncated=has_gap or line.get("truncated", False),
+            truncated=self.has_gap or line.get("truncated", False),
             checkpoint=f"@{turn['turn']}" if turn.get("checkpoint_follows") else turn["checkpoint"],
             diverged=turn.get("diverged"),
             egress=tuple(turn.get("egress", ())),

@@ -7,8 +7,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tidepool_host_client::{Events, Retry, calls};
 use tidepool_proto::api::{ExecEvent, ExecRequest, JobInfo, OutputStream, SendInput};
-use tidepool_proto::api::{Incident, IncidentKind, TurnInfo};
+use tidepool_proto::api::{Incident, IncidentKind};
 use tidepool_proto::exec_output::{OutputReader, ReadEvent};
+use tidepool_proto::mask::Disturbance;
 use tidepool_proto::turn::ExitStatus;
 
 use crate::error::{Code, Result, allow};
@@ -105,6 +106,8 @@ impl Command {
             None => return Ok(None),
             Some(ReadEvent::Gap) if self.is_joining => return Ok(None),
             Some(ReadEvent::Gap) => {
+                // The error below tells the program in any case.
+                let _ = self.add_to_mask(&Disturbance::LostOutput.judge()).await;
                 let text =
                     "output was lost while a connection was broken; connect to the process again";
                 return Err(Code::Failed.because(text));
@@ -125,7 +128,12 @@ impl Command {
                 truncated,
                 turn,
             }) => {
-                self.add_to_mask(&turn).await?;
+                let second_run = turn.incidents.find(IncidentKind::SecondRun);
+                let is_new = |own: &&Incident| own.masked && turn.mask.find(own.kind).is_none();
+                if let Some(incident) = second_run.filter(is_new) {
+                    // After a failure, the command's request is repeated, and ends here again.
+                    self.add_to_mask(incident).await?;
+                }
                 CommandEvent::Ended {
                     status,
                     output_changed,
@@ -137,19 +145,11 @@ impl Command {
         Ok(Some(event))
     }
 
-    /// Masks the sandbox for a second run that only this gateway has seen.
-    async fn add_to_mask(&mut self, turn: &TurnInfo) -> Result<()> {
-        let second_run = turn.incidents.find(IncidentKind::SecondRun);
-        let is_new = |own: &&Incident| own.masked && turn.mask.find(own.kind).is_none();
-        if let Some(incident) = second_run.filter(is_new) {
-            // After a failure, the command's request is repeated, and ends here again.
-            let added = self
-                .sandbox
-                .ask(calls::add_to_mask(&self.sandbox.id, incident))
-                .await;
-            // A host of 0.6 keeps no mask.
-            allow(Code::NotFound, added)?;
-        }
+    /// Masks the sandbox for an incident that only this gateway has seen.
+    async fn add_to_mask(&mut self, incident: &Incident) -> Result<()> {
+        let call = calls::add_to_mask(&self.sandbox.id, incident);
+        // A host of 0.6 keeps no mask.
+        allow(Code::NotFound, self.sandbox.ask(call).await)?;
         Ok(())
     }
 

@@ -1,6 +1,6 @@
 //! One job, a command that init runs: its process, its input and its output. `server` drives it.
 
-use crate::filters;
+use crate::filters::{self, EndedJob};
 use crate::freezes::FrozenTime;
 use crate::input_history::{Fit, InputHistory};
 use crate::log::Log;
@@ -118,6 +118,8 @@ impl Output {
 /// The input of a job.
 pub(crate) struct Input {
     pub(crate) fd: Option<OwnedFd>,
+    /// The number of its pipe, also after `fd` is closed.
+    pipe: Option<u64>,
     /// Received bytes that are not yet written to the job's pipe or terminal.
     pending: VecDeque<u8>,
     history: InputHistory,
@@ -243,6 +245,7 @@ impl Job {
             ends_with_streams: (request.env.iter()).any(|var| var == END_WITH_STREAMS.as_bytes()),
             is_dismissed: false,
             stdin: Input {
+                pipe: spawned.stdin.as_ref().and_then(filters::identify_pipe),
                 fd: spawned.stdin,
                 pending: VecDeque::new(),
                 history: InputHistory::default(),
@@ -424,7 +427,11 @@ impl Job {
         };
         let waited = now.saturating_duration_since(wait.since);
         let pipes = Vec::from_iter(self.stdout.fd.iter().chain(&self.stderr.fd));
-        if waited < FILTER_TIME && filters::is_output_due(&pipes, self.pid) {
+        let job = EndedJob {
+            session: self.pid,
+            input: self.stdin.pipe,
+        };
+        if waited < FILTER_TIME && filters::is_output_due(&pipes, job) {
             let (shortest, longest) = LOOK_INTERVALS;
             wait.next_look = Instant::now() + (waited / 4).clamp(shortest, longest);
         } else {

@@ -252,7 +252,7 @@ pub(crate) async fn read_journaled(store: &Store, output: Output) -> Result<Vec<
     Ok(bytes)
 }
 
-/// Sends journaled output in the order of its first delivery. Ends early if nobody listens any more.
+/// Sends journaled output in the order of its first delivery. Ends early if nobody listens.
 pub(crate) async fn send_journaled(
     store: &Store,
     result: &ExecResult,

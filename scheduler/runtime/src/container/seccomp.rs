@@ -128,7 +128,10 @@ fn list_large_ids() -> impl Iterator<Item = (u32, u32)> {
 
 /// Lets a change to an owner beyond the sandbox's ids succeed without effect, as `tar x` needs.
 fn list_chown_rules() -> Vec<Value> {
-    let compare = |index: usize, (mask, value): (u32, u32)| json!({"index": index, "op": "SCMP_CMP_MASKED_EQ", "value": mask, "valueTwo": value});
+    let compare = |index: usize, (mask, value): (u32, u32)| {
+        let op = "SCMP_CMP_MASKED_EQ";
+        json!({"index": index, "op": op, "value": mask, "valueTwo": value})
+    };
     let usable = [(HIGH_ID_BITS, 0), (UNCHANGED_ID, UNCHANGED_ID)];
     let mut rules = Vec::new();
     for (names, index) in CHOWN_CALLS {

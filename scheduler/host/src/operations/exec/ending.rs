@@ -179,7 +179,7 @@ impl EndedCommand {
         let mut found = Vec::new();
         // A reader of a background command may come late by its own choice.
         if output.has_gap() && !self.request.background {
-            found.push(Disturbance::LostOutput);
+            found.push(Disturbance::LostOutput.judge());
         }
         let (mut frozen_ms, mut is_init_old) = (troubles.frozen_ms, false);
         if self.may_have_been_frozen() && self.sandbox.state() != SandboxState::Paused {
@@ -190,15 +190,17 @@ impl EndedCommand {
                 is_init_old = matches!(hold_ms, Err(SandboxError::Refused { .. }));
                 let hold = Duration::from_millis(hold_ms.unwrap_or(0));
                 let by_host = Disturbance::Freeze(hold.saturating_sub(self.client_wait));
-                found.extend(Some(by_host).filter(|own| own.judge().masked));
+                found.extend(Some(by_host.judge()).filter(|own| own.masked));
             }
         }
         // An init of 0.6 knows only the sum of a job's freezes.
-        found.extend(frozen_ms.map(Duration::from_millis).map(match is_init_old {
-            true => Disturbance::Freeze,
-            false => Disturbance::FreezesOfCommand,
-        }));
-        found.into_iter().map(Disturbance::judge).collect()
+        let describe = if is_init_old {
+            Disturbance::Freeze
+        } else {
+            Disturbance::FreezesOfCommand
+        };
+        found.extend(frozen_ms.map(|ms| describe(Duration::from_millis(ms)).judge()));
+        found
     }
 
     /// Returns whether a caller is going to read the incidents in the result.

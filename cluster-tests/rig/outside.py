@@ -7,7 +7,7 @@ import socket
 import ssl
 import subprocess
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -87,6 +87,10 @@ class Outside:
 
         with ThreadPoolExecutor(1) as thread:
             return thread.submit(listen_there).result()
+
+    def enter_servers(self) -> list[str]:
+        """Returns the start of a command line that runs a test's own server beside the servers."""
+        return ["nsenter", f"--net=/proc/{os.getpid()}/fd/{self._servers}"]
 
     def list_writes(self, path: str) -> list[bytes]:
         return [r.body for r in self.requests if r.method == "POST" and r.path == path]
@@ -219,7 +223,7 @@ class Handler(SimpleHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    def stream(self, kind: str, parts: list[bytes], pause: Callable[[], object]) -> None:
+    def stream(self, kind: str, parts: Iterable[bytes], pause: Callable[[], object]) -> None:
         self.send_response(200)
         self.send_header("Content-Type", kind)
         self.send_header("Transfer-Encoding", "chunked")

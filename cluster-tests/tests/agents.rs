@@ -134,6 +134,41 @@ fn claude_code_and_codex_wait_for_a_tool_call_of_330_seconds() {
     });
 }
 
+/// Restores a checkpoint in which the agent has the head of a held stream, and its keep-alives.
+fn restore_within_held_stream(profile: &str) {
+    let host = TestHost::new();
+    let model = ScriptedModel::start(Behavior {
+        stream_time: Duration::from_secs(20),
+        ..Behavior::new(Script::parse("echo once >> log"), LATENCY..=LATENCY)
+    });
+    // With any model server, answers are held whole.
+    let agent = TestAgent::install(profile).with_option("--model-at=192.0.2.1:80");
+    let client = agent.start(&host, "a", &model);
+    let client = wait_for_agent(client, "it asks", || model.count_requests(0) > 0);
+    host.cli("exec a --timeout 8s -- sleep 999".split(' '));
+    host.kill_and_restore("a");
+    drop(CommandOutput::wait_for(client));
+    let ended = CommandOutput::wait_for(agent.start(&host, "a", &model)).json();
+    assert_eq!(Task::read_log(&host, "a"), "once\n", "{profile}: {ended}");
+    let mask = ended["turn"]["mask"].to_string();
+    assert!(!mask.contains("call_cut"), "{profile}: {ended}");
+}
+
+#[test]
+fn claude_code_outlives_a_restore_after_the_head_of_its_answer() {
+    restore_within_held_stream("claude");
+}
+
+#[test]
+#[ignore = "takes minutes: ops/test --long"]
+fn other_agents_outlive_a_restore_after_the_head_of_their_answers() {
+    std::thread::scope(|scope| {
+        for profile in ["codex", "gemini", "opencode"] {
+            scope.spawn(|| restore_within_held_stream(profile));
+        }
+    });
+}
+
 #[test]
 fn resumable_agent_outlives_kills_without_a_dump() {
     let resume = format!("--resume=touch /root/resumed; {PLAIN_COMMAND}");

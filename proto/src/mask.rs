@@ -36,7 +36,7 @@ pub enum Disturbance<'a> {
     Failover {
         why: &'a str,
     },
-    /// A restore that no user has asked for has ended a connection to this address.
+    /// A restore that no user has asked for, or a daemon's end, has cut the connection to `to`.
     CutConnection {
         to: &'a str,
     },
@@ -50,6 +50,10 @@ pub enum Disturbance<'a> {
         difference: Option<&'a str>,
     },
     LostOutput,
+    /// A client has not repeated a call to its model. `why` says how that call was cut.
+    CutCall {
+        why: &'a str,
+    },
     ClockJump(Duration),
     Replay {
         turn: TurnNo,
@@ -85,6 +89,7 @@ impl Disturbance<'_> {
             Self::NewStartTimes { .. } => (Kind::StartTimesChanged, true, None),
             Self::SecondRun { difference, .. } => (Kind::SecondRun, difference.is_some(), None),
             Self::LostOutput => (Kind::OutputLost, true, None),
+            Self::CutCall { .. } => (Kind::CallCut, true, None),
             Self::ClockJump(time) => (Kind::ClockJump, false, Some(time)),
             Self::Replay { is_undone, .. } => (Kind::Replay, is_undone, None),
             Self::ReorderedReplay(_) => (Kind::Replay, true, None),
@@ -126,7 +131,9 @@ impl Disturbance<'_> {
             Self::Failover { why } => {
                 format!("the sandbox goes on from its last checkpoint: {why}")
             }
-            Self::CutConnection { to } => format!("a restore has ended the connection to {to}"),
+            Self::CutConnection { to } => {
+                format!("a restore or a restart of the daemon has ended the connection to {to}")
+            }
             Self::NewStartTimes { programs } => format!(
                 "a restore has changed the start times of processes, on which {programs} may depend"
             ),
@@ -140,6 +147,7 @@ impl Disturbance<'_> {
             Self::LostOutput => {
                 "output of the command was lost while its host did not read it".into()
             }
+            Self::CutCall { why } => format!("a call to a model was not repeated after {why}"),
             Self::ClockJump(time) => format!(
                 "the clocks are {} ahead of the checkpoint, because a ready instance has waited",
                 show(time)

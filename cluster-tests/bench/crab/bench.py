@@ -119,6 +119,7 @@ def reproduce_paper(bench: Bench, densities: list[int]) -> Figures:
         "crash_time_ratio": rows[highest]["tidepool"]["time_ratio"],
         "crash_added_s": rows[highest]["tidepool"]["added_s"],
         **summarize_turns(inside),
+        "agent_with_resume": summarize_turns(select(runs[lowest], "files_only")),
         OUTSIDE: summarize_recovery(outside, baseline) | summarize_turns(outside),
         "host_killed": summarize_recovery(orphans, baseline),
         "densities": rows,

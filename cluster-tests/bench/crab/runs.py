@@ -53,12 +53,18 @@ class Run:
         self.turns: list[Any] = []
         self.activity: Any = {}
         self.lost_thinking_s = 0.0
-        """The time that the model had spent on the call which the crash has cut."""
+        """The time that the model had spent on the call which the crash has cut, if that call
+        was sent again."""
         self.recovery_s = 0.0
-        """From the crash until the model is asked again."""
+        """From the crash until the model is asked again, or after a take-over until the restore's
+        end."""
+        self.is_taken_over = False
         self._messages: list[Any] = []
         self._thinking_since: float | None = None
         self._crashed_at: float | None = None
+        self._step = 0
+        self._cut_step: int | None = None
+        self._restore_s = 0.0
         self._crashing: threading.Timer | None = None
         self._creations = 0
         self._first_turn = 0
@@ -83,6 +89,10 @@ class Run:
         self.seconds = (ended_ms - began_ms) / 1000
         if self._crashing:
             self._crashing.join()
+        # The model has answered the cut call, and has not been asked for that step again.
+        self.is_taken_over = self._cut_step is not None
+        if self.is_taken_over:
+            self.lost_thinking_s, self.recovery_s = 0.0, self._restore_s
 
     def judge(self) -> None:
         path = f"sandboxes/{self.sandbox}"
@@ -111,8 +121,12 @@ class Run:
         self._crashed_at = time.monotonic()
         if self._thinking_since is not None and self.strategy != OUTSIDE:
             self.lost_thinking_s = self._crashed_at - self._thinking_since
+            self._cut_step = self._step
 
     def _note_request(self, step: int) -> None:
+        self._step = step
+        if step == self._cut_step:
+            self._cut_step = None
         if self._crashed_at is not None and not self.recovery_s:
             self.recovery_s = time.monotonic() - self._crashed_at
         if self.crash and self.crash[0] == step and not self._crashing:
@@ -136,6 +150,7 @@ class Run:
         if self.strategy not in PLAIN:
             path = f"sandboxes/{self.sandbox}/restore"
             self.hosts.ask(lambda api: api.work(path, {"force": True}))
+            self._restore_s = time.monotonic() - (self._crashed_at or 0)
 
     def _exec_through_crash(self, argv: list[str], **options: object) -> float:
         """Returns the time of the command's first output, or else of its end."""

@@ -40,6 +40,7 @@ def summarize_recovery(runs: Sequence[Run], baseline: Mapping[str, float]) -> Fi
         "fault_free_s": round(fault_free_s, 2),
         "added_s": round(seconds - fault_free_s, 2),
         "lost_thinking_s": round(statistics.mean(run.lost_thinking_s for run in runs), 2),
+        "taken_over": sum(run.is_taken_over for run in runs),
         "recovery_s": round(statistics.mean(run.recovery_s for run in runs), 2),
     }
 

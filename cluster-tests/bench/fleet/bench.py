@@ -48,7 +48,8 @@ method:
   - `episodes`: 12 forked workers share one Python client. With `--ray`, the workers are those of
     Ray. They solve 1,000 episodes that are drawn from fresh seeds. An episode may have a server in
     bash, Python or Node.js, a connection to the outside, a filter on its output, a write of 48 MiB
-    and a fork for grading. Its tests sleep for 1 s or 7 s, and their time limit is 8 s longer.
+    and a fork for grading. In a quarter of them, an agent inside takes the steps from a model
+    server, with or without retries. The tests sleep for 1 s or 7 s, and may take 8 s longer.
     Then all episodes run again, with one of these faults every 20 s:
       dead, hung, cut_off   one of three hosts is gone for 8 s
       pressure              three sandboxes outgrow a host's 512 MiB

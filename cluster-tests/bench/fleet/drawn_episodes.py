@@ -5,7 +5,7 @@ import random
 import shlex
 from dataclasses import dataclass
 
-from outside import OUTSIDE_ADDRESS, OUTSIDE_PORT
+from outside import MODEL_PORT, OUTSIDE_ADDRESS, OUTSIDE_PORT
 
 # The tests sleep for one of these times. The longer tests still run when a host loses its lease.
 TEST_TIMES_S = [1, 7]
@@ -43,6 +43,26 @@ net.createServer(asker => {{
   }}).write("?");
 }}).listen(80, "127.0.0.1", () => require("fs").writeFileSync("ready", ""));"""
 SHELL_SERVER = "n=0; while read -r <&3; do echo $((++n)):42 >&4; done"
+MODEL_SERVER = f"{OUTSIDE_ADDRESS}:{MODEL_PORT}"
+# Its model tells it each step. Like many harnesses, it ends with 0 after a lost call.
+AGENT = f"""import json, socket, subprocess, sys, time
+def ask(messages):
+    body = json.dumps({{"messages": messages}})
+    head = f"POST /chat/completions HTTP/1.0\\r\\nContent-Length: {{len(body)}}\\r\\n\\r\\n"
+    for _ in range(int(sys.argv[1]) + 1):
+        try:
+            with socket.create_connection(("{OUTSIDE_ADDRESS}", {MODEL_PORT})) as model:
+                model.sendall((head + body).encode())
+                if answer := model.makefile().read().partition("\\n\\n")[2]:
+                    return answer
+        except OSError:
+            pass
+        time.sleep(0.5)
+    print("the model is lost")
+    sys.exit()
+for count in range(3, len(sys.argv) + 1):
+    subprocess.run(["bash", "-c", ask(sys.argv[2:count]) + "\\nsleep .2"])"""
+AGENT_RETRIES = {"with retries": 20, "without retries": 0}
 FILTERS = [
     "tee log",
     "sed s/^/test:/",
@@ -58,6 +78,9 @@ class Episode:
     steps: list[str]
     grader: str
     server: str
+    agent: str | None
+    """The kind of the agent inside, which takes all steps in one command."""
+    model_servers: list[str]
     has_network: bool
     keeps_connection: bool
     is_graded_in_fork: bool
@@ -103,5 +126,17 @@ def draw_episode(seed: int, may_have_network: bool) -> Episode:
         grader.insert(0, f"exec > >({dice.choice(FILTERS)}) 2>&1")
     # A fork has no connection of its parent, whatever the machines do.
     is_graded_in_fork = connects != "kept" and dice.random() < 0.15
-    task, script = f"print({first} + {second})\n", "\n".join(grader)
-    return Episode(task, steps, script, server, has_network, connects == "kept", is_graded_in_fork)
+    agent = dice.choice(list(AGENT_RETRIES)) if may_have_network and dice.random() < 0.25 else None
+    if agent:
+        steps = [shlex.join(["python3", "-Sc", AGENT, str(AGENT_RETRIES[agent]), *steps])]
+    return Episode(
+        task=f"print({first} + {second})\n",
+        steps=steps,
+        grader="\n".join(grader),
+        server=server,
+        agent=agent,
+        model_servers=[MODEL_SERVER] if agent else [],
+        has_network=has_network or bool(agent),
+        keeps_connection=connects == "kept",
+        is_graded_in_fork=is_graded_in_fork,
+    )

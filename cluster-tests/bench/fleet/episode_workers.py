@@ -58,6 +58,7 @@ def play(client: tidepool.Client, episode: Any, start: Path) -> dict[str, Any]:
             labels={"episode": name},
             network=has_network,
             private_networks=has_network,
+            model_at=episode["model_servers"],
             disk_bytes=DISK_BYTES,
             ttl=TTL_S,
             on_expiry="remove",

@@ -58,6 +58,8 @@ def count_figures(pairs: list[Twins]) -> dict[str, float]:
             say(f"{what}: seed {one.seed}, {sorted(one.faults)}: {one.calm} against {one.harmed}")
     say(f"masks: {dict(Counter(kind for one in pairs for kind in one.harmed['mask']))}")
     say(f"servers after only a failover: {dict(Counter(o.episode.server for o in failed_over))}")
+    differing = Counter(one.episode.agent for one in pairs if one.differ)
+    say(f"agents: {dict(Counter(one.episode.agent for one in pairs))}; differ: {dict(differing)}")
     figures: dict[str, float] = {
         "worker_episodes": len(pairs),
         "differing_episodes": sum(one.differ for one in pairs),

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tidepool_model_proxy::{
     Answer, AnswerGate, EndOfTurn, Meaning, ModelProxy, ProxyError, ProxyLimits, ProxySettings,
-    Services, TurnKeeper, TurnRequest, Upstream,
+    SentCalls, Services, TurnKeeper, TurnRequest, Upstream,
 };
 use tidepool_model_server::script::Script;
 use tidepool_model_server::server::{Behavior, Break, ModelServer};
@@ -43,7 +43,7 @@ impl TurnKeeper for ManualKeeper {
     async fn begin_boundary(
         &self,
         request: &TurnRequest,
-        _: Option<tidepool_model_proxy::Peer>,
+        _: tidepool_model_proxy::Origin,
     ) -> Result<EndOfTurn<ManualGate>, ProxyError> {
         let journaled = self.journal.lock().get(&request.meaning).cloned();
         let (captured, committed) = (oneshot::channel(), oneshot::channel());
@@ -65,6 +65,10 @@ impl TurnKeeper for ManualKeeper {
 }
 
 impl AnswerGate for ManualGate {
+    async fn wait_for_capture(&mut self) {
+        unreachable!("no answer is held whole");
+    }
+
     async fn wait_to_pass(&mut self) {
         let _ = (&mut self.captured).await;
     }
@@ -94,10 +98,14 @@ struct Rig {
 
 impl Rig {
     async fn start(breaks: Vec<Option<Break>>) -> Self {
-        Self::with_limits(breaks, ProxyLimits::default()).await
+        Self::with_limits(breaks, ProxyLimits::default(), SentCalls::default()).await
     }
 
-    async fn with_limits(breaks: Vec<Option<Break>>, limits: ProxyLimits) -> Self {
+    async fn with_limits(
+        breaks: Vec<Option<Break>>,
+        limits: ProxyLimits,
+        calls: SentCalls,
+    ) -> Self {
         let model = ModelServer::new(Behavior {
             breaks,
             ..Behavior::new(Script::parse("echo 1"), Duration::ZERO..=Duration::ZERO)
@@ -116,6 +124,7 @@ impl Rig {
             side_tasks: &[],
             holds_answers_whole: false,
             limits,
+            calls: calls.into(),
         };
         let proxy = ModelProxy::new(settings, keeper.clone());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -279,7 +288,7 @@ async fn connection_beyond_the_limit_gets_a_status_that_names_it() {
         connections: 1,
         ..ProxyLimits::default()
     };
-    let rig = Rig::with_limits(Vec::new(), limits).await;
+    let rig = Rig::with_limits(Vec::new(), limits, SentCalls::default()).await;
     let _first = rig.ask().await;
     let refused = rig.ask().await.read_to("close some").await;
     assert!(refused.starts_with("HTTP/1.1 503"), "{refused}");
@@ -292,7 +301,7 @@ async fn idle_connection_expires_and_one_that_waits_for_its_response_does_not() 
         idle_time: Duration::from_secs(1),
         ..ProxyLimits::default()
     };
-    let rig = Rig::with_limits(Vec::new(), limits).await;
+    let rig = Rig::with_limits(Vec::new(), limits, SentCalls::default()).await;
     let mut waiting = rig.ask().await;
     let committed = rig.capture().await;
     let mut idle = TcpStream::connect(rig.proxy).await.unwrap();
@@ -307,11 +316,8 @@ async fn idle_connection_expires_and_one_that_waits_for_its_response_does_not() 
 
 #[tokio::test]
 async fn request_beyond_the_memory_limit_gets_a_status_that_names_it() {
-    let limits = ProxyLimits {
-        memory_bytes: 1 << 20,
-        ..ProxyLimits::default()
-    };
-    let rig = Rig::with_limits(Vec::new(), limits).await;
+    let calls = SentCalls::with_memory(1 << 20);
+    let rig = Rig::with_limits(Vec::new(), ProxyLimits::default(), calls).await;
     let mut waiting = Vec::new();
     // Each turn counts as 128 KiB, and its bodies.
     for _ in 0..7 {

@@ -43,7 +43,7 @@ fn idle_connections_expire_and_their_limit_is_named() {
 }
 
 #[test]
-fn abandoned_response_serves_the_retry_and_large_one_names_the_limit() {
+fn abandoned_response_serves_the_retry_and_large_one_passes() {
     let providers = Providers::start();
     let cases = "openai_cases.py abandoned_responses large_responses";
     run_program(&start_host(&providers), "a", cases);

@@ -143,10 +143,8 @@ def abandoned_responses() -> None:
 
 
 def large_responses() -> None:
-    error = catch(openai.APIStatusError, lambda: ask_chat("mib=33"))
-    assert error.status_code == 413 and "limit of 32 MiB" in error.message, error
-    error = catch(openai.APIError, lambda: list(open_chat("mib=33")))
-    assert "limit of 32 MiB" in error.message, error
+    assert "|large|" in ask_chat("tag=large&mib=33")
+    assert "|large|" in "|".join(read_chat(open_chat("tag=large&mib=33")))
 
 
 def websocket_mode() -> None:

@@ -26,12 +26,14 @@ pub enum IncidentKind {
     Replay,
     /// The host lacked disk space or CPU time for the sandbox.
     HostShortage,
-    /// A restore that no user has asked for has ended a connection to the outside.
+    /// A restore that no user has asked for, or a daemon's end, has cut an outside connection.
     ConnectionCut,
     /// Such a restore has given new start times to processes that depend on them.
     StartTimesChanged,
     /// The command printed more than its sandbox keeps, while no host read the output.
     OutputLost,
+    /// Tidepool has cut a call to a model, and the agent has not repeated that call.
+    CallCut,
     /// A kind that this release does not know.
     #[serde(other)]
     Other,
@@ -52,6 +54,7 @@ impl IncidentKind {
             Self::ConnectionCut => "connection_cut",
             Self::StartTimesChanged => "start_times_changed",
             Self::OutputLost => "output_lost",
+            Self::CallCut => "call_cut",
             Self::Other => "other",
         }
     }
@@ -180,7 +183,7 @@ mod tests {
     fn kinds_have_their_names_in_json_and_an_unknown_kind_keeps_its_mask() {
         let of_memory = [ProcessesLost, HostMemoryKill, HostFreeze, HostShortage];
         let of_restores = [Failover, ClockJump, ConnectionCut, StartTimesChanged];
-        let of_commands = [SecondRun, Replay, OutputLost];
+        let of_commands = [SecondRun, Replay, OutputLost, CallCut];
         for kind in [&of_memory[..], &of_restores, &of_commands].concat() {
             let incident = Incident::new(kind, true, &"é".repeat(1000));
             assert_eq!(serde_json::json!(incident)["kind"], incident.kind.name());

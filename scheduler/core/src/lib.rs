@@ -9,7 +9,8 @@
 //!   [`life_cycle`] (the phases of a sandbox on a host), [`quotas`] (those of teams), [`idleness`],
 //!   [`expiry`] (times to live), [`groups`] (the layout of a group of containers),
 //!   [`untouched`] (when servers keep their dump), [`undone`] (the turns that a rollback gave up),
-//!   [`cgroup_mounts`] (the mounts that a host uses), [`start_health`] (whether its starts fail).
+//!   [`cgroup_mounts`] (the mounts that a host uses), [`start_health`] (whether its starts fail),
+//!   [`awaited_calls`] (the calls to a model that an agent has to repeat).
 //! - Algorithms: [`diff`] (two trees), [`changes`] (two checkpoints with their images),
 //!   [`patch_paths`] (the same, as git sees them), [`merge`] (three), [`pages`] (memory images) and
 //!   [`rechunking`] (changed files) over [`chunking`].
@@ -38,6 +39,7 @@
 //! ```
 
 pub mod agents;
+pub mod awaited_calls;
 pub mod capture_policy;
 pub mod cgroup_mounts;
 pub mod changes;

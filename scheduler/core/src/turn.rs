@@ -298,6 +298,12 @@ impl TurnMachine {
         }
     }
 
+    /// Returns whether the capture that an answer waits for is over.
+    pub fn is_captured(&self, id: AnswerId) -> bool {
+        let phase = self.find_phase(self.answers.get(&id).and_then(|a| a.boundary));
+        phase.is_none_or(|phase| phase == Phase::Committing)
+    }
+
     /// Notes that the model has finished an answer.
     pub fn mark_complete(&mut self, id: AnswerId) {
         self.change_answer(id, |answer| answer.is_complete = true);
@@ -323,7 +329,7 @@ impl TurnMachine {
         let answer = self.answers.get(&id);
         let phase = self.find_phase(answer.and_then(|a| a.boundary));
         match self.durability {
-            Durability::Captured => phase.is_none_or(|phase| phase == Phase::Committing),
+            Durability::Captured => self.is_captured(id),
             Durability::Committed => phase.is_none() && answer.is_some_and(|a| a.is_journaled),
         }
     }

@@ -61,6 +61,7 @@ pub async fn serve(proxy: Arc<EgressProxy>) {
             address,
             port,
             usage: None.into(),
+            first_call: None.into(),
             spare: take_spare(&proxy, address),
         };
         tasks.spawn(serve_while_allowed(client, stream));
@@ -68,6 +69,9 @@ pub async fn serve(proxy: Arc<EgressProxy>) {
 }
 
 async fn serve_while_allowed(client: Client, mut stream: TcpStream) {
+    let models = client.proxy.find_interceptor(client.address).await;
+    *client.first_call.lock() = models.map(|models| models.begin_unread_call());
+    let _open = (models.is_none()).then(|| client.proxy.keeper.note_connection(client.address));
     let mut settings = client.proxy.settings.subscribe();
     let first = settings.borrow().clone();
     let is_forbidden = |now: &Settings| {

@@ -6,10 +6,13 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use http::uri::Authority;
-use http::{HeaderMap, Method, Request, Response, StatusCode, header, request, response};
+use http::{
+    HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header, request, response,
+};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
-use tidepool_model_proxy::{Body, Outcome, is_unrecognized, may_be_step};
+use tidepool_model_proxy::{Body, Interceptor, Outcome, hold_for_body};
+use tidepool_model_proxy::{OpenCall, is_unrecognized, may_be_step};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::head::{DroppedLength, list_tokens};
@@ -44,6 +47,8 @@ pub(crate) struct Client {
     pub(crate) port: u16,
     pub(crate) usage: Mutex<Option<Usage>>,
     pub(crate) spare: Spare,
+    /// A new connection to a model server counts as a call until its first request is read.
+    pub(crate) first_call: Mutex<Option<OpenCall>>,
 }
 
 impl Client {
@@ -139,10 +144,14 @@ impl<'a> Exchanges<'a> {
             note_unrecognized(proxy, &to, path).await;
         }
         let is_step = is_plain_post(&head) && may_be_step(path) && !may_switch;
-        let response = if is_step && proxy.is_model_server(&to).await {
-            self.take_step(to.clone(), head, body).await?
-        } else {
-            self.choose_way(to.clone(), head, body).await?
+        let is_model = proxy.is_model_server(&to).await;
+        self.client.first_call.lock().take();
+        let response = match proxy.interceptor.as_deref().filter(|_| is_model) {
+            Some(models) => {
+                self.call_model(models, is_step, to.clone(), Request::from_parts(head, body))
+                    .await?
+            }
+            None => self.choose_way(to.clone(), head, body).await?,
         };
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             if !may_switch || response.extensions().get::<Server>().is_none() {
@@ -154,30 +163,54 @@ impl<'a> Exchanges<'a> {
         Ok(response)
     }
 
-    /// Ends a turn with a request to a model server, unless its body shows that it is no step.
-    async fn take_step(
+    /// Passes a request to a model server. A step ends a turn, and other requests go the usual way.
+    async fn call_model(
         &mut self,
+        models: &dyn Interceptor,
+        may_be_step: bool,
         to: Destination,
-        head: request::Parts,
-        body: Body,
+        request: Request<Body>,
     ) -> Result<Response<Body>, Failure> {
-        let route = (to.clone(), self.client.proxy.judge(&to)?);
-        ask_for_body(&head);
-        let sender = self.prepare_sender(to.clone());
-        let passed = pass_step(sender, self.client.port, Request::from_parts(head, body));
-        match passed.await.map_err(Failure::Broken)? {
-            Outcome::Answered(response) => {
-                // The answer is whole by now, so a server that closes after it has hung up.
-                let server = response.extensions().get::<Server>().cloned();
-                let server = server.filter(|server| !server.has_hung_up());
-                self.idle = server.map(|server| (route, server));
-                Ok(response)
-            }
+        let outcome = if may_be_step {
+            self.take_step(models, to.clone(), request).await?
+        } else {
+            Outcome::NoStep(request)
+        };
+        let mut response = match outcome {
+            Outcome::Answered(response) => response,
             Outcome::NoStep(request) => {
                 let (head, body) = request.into_parts();
-                self.choose_way(to, head, body).await
+                let call = models.begin_call_to(head.uri.path());
+                return Ok(hold_for_body(self.choose_way(to, head, body).await?, call));
             }
+        };
+        if models.is_closed() {
+            let close = HeaderValue::from_static("close");
+            response.headers_mut().insert(header::CONNECTION, close);
         }
+        Ok(response)
+    }
+
+    /// Ends a turn with a request, unless its body shows that it is no step.
+    async fn take_step(
+        &mut self,
+        models: &dyn Interceptor,
+        to: Destination,
+        request: Request<Body>,
+    ) -> Result<Outcome, Failure> {
+        let route = (to.clone(), self.client.proxy.judge(&to)?);
+        let (head, body) = request.into_parts();
+        ask_for_body(&head);
+        let (sender, request) = (self.prepare_sender(to), Request::from_parts(head, body));
+        let passed = pass_step(models, sender, self.client.port, request);
+        let outcome = passed.await.map_err(Failure::Broken)?;
+        if let Outcome::Answered(response) = &outcome {
+            // A server that has closed after its answer has not hung up on an idle client.
+            let server = response.extensions().get::<Server>().cloned();
+            let server = server.filter(|server| !server.has_hung_up());
+            self.idle = server.map(|server| (route, server));
+        }
+        Ok(outcome)
     }
 
     /// Sends a read at once, and a write through the ledger.

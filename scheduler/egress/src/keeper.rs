@@ -16,8 +16,12 @@ pub trait Keeper: Send + Sync {
     /// Returns the sandbox's next connection, with the address that it was meant for.
     async fn accept(&self) -> io::Result<(TcpStream, SocketAddrV4)>;
 
-    /// An address beyond both `reach` and the sandbox's network is `PermissionDenied`.
-    async fn connect(&self, to: SocketAddrV4, reach: Reach) -> io::Result<TcpStream>;
+    /// An address beyond both `reach` and the sandbox's network is `PermissionDenied`. Only a model
+    /// server has a `reach`, and the connection to such a server can outlive the instance.
+    async fn connect(&self, to: SocketAddrV4, reach: Option<Reach>) -> io::Result<TcpStream>;
+
+    /// Notes a connection that the daemon's end would cut. Dropping the result notes its end.
+    fn note_connection(&self, to: SocketAddrV4) -> Box<dyn Send + Sync>;
 
     /// Counts the bytes that a client in the sandbox has yet to read.
     async fn count_unread_bytes(&self, server_port: u16, client_port: u16) -> u64;

@@ -20,6 +20,12 @@ const MAX_DIALED: usize = 512;
 /// Returns `Ok` if the handshake may go on. After `TimedOut` the client should get no answer, and
 /// after each other error a reset.
 pub async fn answer_knock(proxy: Arc<EgressProxy>, address: SocketAddrV4) -> io::Result<()> {
+    let models = proxy.find_interceptor(address).await;
+    if let Some(closed) = models.filter(|models| models.is_closed()) {
+        closed.note_waiting_connection();
+        return Err(ErrorKind::TimedOut.into());
+    }
+    let _call = models.map(|models| models.begin_unread_call());
     let (to, rules) = (proxy.find_allowed_name(address).await, proxy.rules());
     // A client at these ports can read the reason of a refusal.
     let is_web = WEB_PORTS.contains(&address.port());

@@ -210,6 +210,12 @@ impl EgressProxy {
         self.is_model_server(&Destination { name, address }).await
     }
 
+    /// Returns the model proxy, if a connection to this address leads to a model server.
+    pub(crate) async fn find_interceptor(&self, address: SocketAddrV4) -> Option<&dyn Interceptor> {
+        let interceptor = self.interceptor.as_deref()?;
+        self.is_model_address(address).await.then_some(interceptor)
+    }
+
     /// Returns whether a destination is a model server, by whichever name or address.
     pub(crate) async fn is_model_server(&self, to: &Destination) -> bool {
         for server in &self.model_servers.0 {
@@ -227,11 +233,11 @@ impl EgressProxy {
     }
 
     /// Returns the widest reach of the model servers that have this address.
-    pub(crate) async fn choose_reach(&self, address: SocketAddrV4) -> Reach {
-        let mut reach = Reach::Public;
+    pub(crate) async fn choose_reach(&self, address: SocketAddrV4) -> Option<Reach> {
+        let mut reach = None;
         for server in &self.model_servers.0 {
-            if server.reach > reach && self.leads_to(&server.pattern, address).await {
-                reach = server.reach;
+            if Some(server.reach) > reach && self.leads_to(&server.pattern, address).await {
+                reach = Some(server.reach);
             }
         }
         reach

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use futures::stream;
 use http::{HeaderValue, Request, Response, Version, header};
 use http_body_util::{BodyExt, StreamBody};
-use tidepool_model_proxy::{Body, ModelCall, Outcome, Peer, ProxyError, SendRequest};
+use tidepool_model_proxy::{Body, Interceptor, ModelCall, Outcome, Peer, ProxyError, SendRequest};
 
 use crate::head::Spelling;
 use crate::proxy::EgressProxy;
@@ -19,13 +19,11 @@ use crate::upstream::{Failure, Sender};
 
 /// Returns the request if it turns out to be no step.
 pub(crate) async fn pass_step(
+    interceptor: &dyn Interceptor,
     sender: Sender,
     client_port: u16,
     request: Request<Body>,
 ) -> io::Result<Outcome> {
-    let Some(interceptor) = sender.proxy.interceptor.clone() else {
-        return Ok(Outcome::NoStep(request));
-    };
     let version = request.version();
     let client_end = request.extensions().get::<ClientEnd>().cloned();
     let client_end = client_end.unwrap_or_default();
@@ -37,6 +35,7 @@ pub(crate) async fn pass_step(
             server_port: Some(sender.to.address.port()),
         },
         send: prepare_sending(sender),
+        unread: interceptor.begin_unread_call(),
     };
     let outcome = tokio::select! {
         biased;
@@ -67,12 +66,15 @@ fn prepare_sending(sender: Sender) -> SendRequest {
         request.extensions_mut().remove::<ClientEnd>();
         request.extensions_mut().remove::<Interims>();
         Box::pin(async move {
-            let proxy = sender.proxy.clone();
+            // The call may outlive the instance, and must keep nothing of it.
+            let proxy = Arc::downgrade(&sender.proxy);
             match sender.send(request).await {
                 Ok(response) => Ok(response),
                 Err(Failure::Broken(e)) => Err(ProxyError::Broken(Arc::new(e))),
                 Err(Failure::Refused(refusal)) => {
-                    proxy.note_refusal(&refusal);
+                    proxy
+                        .upgrade()
+                        .inspect(|proxy| proxy.note_refusal(&refusal));
                     Ok(refusal.into_response())
                 }
             }

@@ -90,14 +90,21 @@ pub(crate) struct Sender {
 impl Sender {
     /// The response has its [`Server`] as an extension.
     pub(crate) async fn send(self, mut request: Request<Body>) -> Result<Response<Body>, Failure> {
-        let (proxy, to) = (&self.proxy, &self.to);
-        let masks = complete_headers(proxy, to, self.is_tls, request.headers_mut()).await?;
-        let route = (to.clone(), proxy.judge(to)?);
+        let Self {
+            proxy,
+            to,
+            is_tls,
+            idle,
+            spare,
+        } = self;
+        let masks = complete_headers(&proxy, &to, is_tls, request.headers_mut()).await?;
+        let route = (to.clone(), proxy.judge(&to)?);
         let is_usable = |(known, server): &IdleServer| *known == route && !server.has_hung_up();
-        let server = match self.idle.filter(is_usable) {
+        let server = match idle.filter(is_usable) {
             Some((_, server)) => server,
-            None => connect_http(proxy, to, self.is_tls, Some(&self.spare)).await?,
+            None => connect_http(&proxy, &to, is_tls, Some(&spare)).await?,
         };
+        drop((proxy, spare));
         let response = server.send_request(request).await.map_err(|e| {
             if !is_malformed(&e) {
                 return Failure::Broken(e);

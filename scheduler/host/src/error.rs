@@ -36,6 +36,8 @@ pub(crate) enum Obstacle {
     Collected,
     /// A member of a group has written to a volume after another one was dumped.
     Disturbed,
+    /// An agent has begun a call to its model before the freeze for a planned stop.
+    BegunCall,
 }
 
 impl Display for HostError {
@@ -144,6 +146,10 @@ impl HostError {
     pub(crate) fn hindered_by(self, obstacle: Obstacle) -> Self {
         let obstacle = Some(obstacle);
         Self { obstacle, ..self }
+    }
+
+    pub(crate) fn is_for_begun_call(&self) -> bool {
+        self.obstacle == Some(Obstacle::BegunCall)
     }
 
     /// Converts it to the API's error.

@@ -191,14 +191,16 @@ mod tests {
         shell.args(["-c", "sleep 999 & echo $!; wait"]);
         shell.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut holder = shell.spawn().unwrap();
-        let (mut output, mut child) = (BufReader::new(holder.stdout.take().unwrap()), String::new());
+        let (mut output, mut child) =
+            (BufReader::new(holder.stdout.take().unwrap()), String::new());
         output.read_line(&mut child).unwrap();
         let output = OwnedFd::from(output.into_inner());
         while is_output_due(&[&output], NO_JOB) {
             std::thread::yield_now();
         }
         let input = identify_pipe(&holder.stdin.take().unwrap().into());
-        let are_due = [NO_JOB, EndedJob { input, ..NO_JOB }].map(|job| is_output_due(&[&output], job));
+        let are_due =
+            [NO_JOB, EndedJob { input, ..NO_JOB }].map(|job| is_output_due(&[&output], job));
         sys::kill(child.trim().parse().unwrap(), libc::SIGKILL).unwrap();
         holder.wait().unwrap();
         assert_eq!(are_due, [true, false]);

@@ -1,20 +1,27 @@
 //! The answer of a model, as the host's journal keeps it. `delivery` records and replays it.
 
 use bytes::Bytes;
-use http::{HeaderValue, Response, StatusCode, response};
+use http::{HeaderName, HeaderValue, Response, StatusCode, header, response};
 use serde::{Deserialize, Serialize};
 
-/// Only these headers are journaled. Others may hold secrets, or are stale in a replay.
-const KEPT_HEADERS: [&str; 6] = [
-    "content-type",
-    "content-encoding",
-    "request-id",
-    "x-request-id",
-    "x-amzn-requestid",
-    "x-amzn-bedrock-content-type",
+use crate::MAX_BODY;
+
+/// Headers with these parts in their names are stale in a replay, or belong to one connection.
+const STALE_HEADERS: [&str; 9] = [
+    "alt-svc",
+    "connection",
+    "content-length",
+    "keep-alive",
+    "ratelimit",
+    "retry",
+    "tidepool-replayed",
+    "trailer",
+    "transfer-encoding",
 ];
-/// The longest value of a journaled header, in bytes.
-const MAX_VALUE: usize = 1024;
+/// The bytes of the journaled headers. As JSON, they take at most twice as many in a turn's record.
+const MAX_HEAD_BYTES: usize = 8000;
+/// The bytes that JSON adds to a header.
+const HEADER_FRAME_BYTES: usize = 8;
 
 /// A complete answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,7 +30,13 @@ pub struct Answer {
     pub body: Bytes,
 }
 
-/// The status of an answer, and the headers that an agent needs to read it.
+impl Answer {
+    pub fn fits_journal(&self) -> bool {
+        self.body.len() <= MAX_BODY
+    }
+}
+
+/// The status of an answer, and its headers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnswerHead {
     status: u16,
@@ -32,14 +45,26 @@ pub struct AnswerHead {
 
 impl AnswerHead {
     pub(crate) fn new(head: &response::Parts) -> Self {
-        let find = |name: &str| {
-            let value = head.headers.get(name)?.to_str().ok()?;
-            (value.len() <= MAX_VALUE).then(|| (name.to_owned(), value.to_owned()))
+        let read = |(name, value): (&HeaderName, &HeaderValue)| {
+            let is_stale = STALE_HEADERS
+                .iter()
+                .any(|part| name.as_str().contains(part));
+            let value = value
+                .to_str()
+                .ok()
+                .filter(|_| !is_stale && name != header::DATE)?;
+            Some((name.to_string(), value.to_owned()))
         };
-        Self {
-            status: head.status.as_u16(),
-            headers: KEPT_HEADERS.into_iter().filter_map(find).collect(),
-        }
+        let mut headers = Vec::from_iter(head.headers.iter().filter_map(read));
+        // No client could read the body without the first of them.
+        headers.sort_by_key(|(name, _)| !matches!(&**name, "content-type" | "content-encoding"));
+        let mut left = MAX_HEAD_BYTES;
+        headers.retain(|(name, value)| {
+            let rest = left.checked_sub(name.len() + value.len() + HEADER_FRAME_BYTES);
+            rest.inspect(|rest| left = *rest).is_some()
+        });
+        let status = head.status.as_u16();
+        Self { status, headers }
     }
 
     /// Builds the head of a replay, which is marked as one.
@@ -53,5 +78,30 @@ impl AnswerHead {
         let mark = HeaderValue::from_static("1");
         head.headers.insert("tidepool-replayed", mark);
         head
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replay_has_cookies_and_own_headers_within_the_limit() {
+        let mut response = Response::builder().header("x-huge", "x".repeat(MAX_HEAD_BYTES));
+        for name in [
+            "set-cookie",
+            "set-cookie",
+            "x-sample",
+            "date",
+            "x-ratelimit-limit",
+        ] {
+            response = response.header(name, "1");
+        }
+        let replay = AnswerHead::new(&response.body(()).unwrap().into_parts().0).to_replay();
+        let names = Vec::from_iter(replay.headers.iter().map(|(name, _)| name.as_str()));
+        assert_eq!(
+            names,
+            ["set-cookie", "set-cookie", "x-sample", "tidepool-replayed"]
+        );
     }
 }

@@ -4,13 +4,14 @@
 use http::{Method, request};
 use serde_json::Value;
 
-use crate::meaning::{Meaning, MeaningHasher};
+use crate::meaning::{CallName, Meaning, MeaningHasher};
+use crate::session::list_session_marks;
 
 /// Limit of a model's displayed name, in characters.
 const MAX_MODEL_CHARS: usize = 80;
 /// Fields of a request that label it, and that agents change in a retry or after a resume.
 const VARYING_FIELDS: [&str; 3] = ["metadata", "client_metadata", "prompt_cache_key"];
-/// The headers that change the response to a request.
+/// The only headers in the fingerprint of release 0.6.
 const MEANINGFUL_HEADERS: [&str; 3] = ["anthropic-beta", "anthropic-version", "openai-beta"];
 /// The ends of paths whose POSTs are known not to ask for a step.
 const OTHER_ACTIONS: [&str; 21] = [
@@ -48,6 +49,8 @@ pub enum ModelApi {
     GeminiInteractions,
     /// `InvokeModel` and `Converse`.
     Bedrock,
+    /// The calls without a chat of vLLM, SGLang and llama.cpp, which also take token ids.
+    Completions,
 }
 
 /// The kind of request that a request line stands for.
@@ -67,9 +70,10 @@ pub struct TurnRequest {
     pub model: String,
     /// Equal for a request and its repetition.
     pub meaning: Meaning,
-    /// The narrower hash under which the first releases journaled answers. It never equals a
-    /// `meaning`, so it finds only their answers.
-    pub first_release_meaning: Meaning,
+    /// The narrower hashes under which release 0.6 and the first releases journaled answers. They
+    /// never equal a `meaning`, so they find only those answers.
+    pub earlier_meanings: Vec<Meaning>,
+    pub name: CallName,
 }
 
 /// The parts of a request's head that tell it from other requests.
@@ -79,6 +83,7 @@ pub(crate) struct RequestTarget {
     pub(crate) path: String,
     /// The parameters of the query but the key, and [`MEANINGFUL_HEADERS`].
     options: Vec<String>,
+    session: Vec<String>,
 }
 
 impl RequestTarget {
@@ -92,6 +97,7 @@ impl RequestTarget {
         Self {
             path: normalize_path(head.uri.path()),
             options: query.map(str::to_owned).chain(headers).collect(),
+            session: list_session_marks(head),
         }
     }
 }
@@ -102,6 +108,16 @@ fn normalize_path(path: &str) -> String {
 }
 
 impl Endpoint {
+    /// Also knows the paths that mean a step only at a model server.
+    pub(crate) fn recognize_at_server(method: &Method, path: &str) -> Self {
+        let generates = |end| normalize_path(path).ends_with(end);
+        let generates = ["/completions", "/completion", "/generate"].map(generates);
+        match Self::recognize(method, path) {
+            Self::Unrecognized if generates.contains(&true) => Self::Step(ModelApi::Completions),
+            known => known,
+        }
+    }
+
     pub(crate) fn recognize(method: &Method, path: &str) -> Self {
         let path = normalize_path(path);
         let action = path.rsplit(['/', ':']).next().unwrap_or_default();
@@ -141,7 +157,7 @@ fn find_model_in_path(path: &str) -> Option<&str> {
 }
 
 impl ModelApi {
-    /// The fields in [`TurnRequest::first_release_meaning`].
+    /// The fields in the fingerprint of the first releases.
     fn first_release_fields(self) -> &'static [&'static str] {
         match self {
             Self::AnthropicMessages => &["system", "messages", "tools"],
@@ -154,7 +170,7 @@ impl ModelApi {
                 "tools",
             ],
             // These releases journaled none of their answers, and no request has this field.
-            Self::GeminiInteractions | Self::Bedrock => &[""],
+            Self::GeminiInteractions | Self::Bedrock | Self::Completions => &[""],
         }
     }
 
@@ -173,6 +189,7 @@ impl ModelApi {
             Self::Gemini | Self::GeminiInteractions => {
                 body["systemInstruction"].to_string() + &body["system_instruction"].to_string()
             }
+            Self::Completions => String::new(),
         }
     }
 }
@@ -192,16 +209,54 @@ impl TurnRequest {
         }
         let in_path = find_model_in_path(&target.path);
         let model = body["model"].as_str().or(in_path).unwrap_or_default();
+        let mut hasher = hash_request(target, body);
+        let without_session = hasher.clone().finish();
+        hasher.add("session", &target.session.clone().into());
         Some(Self {
             api,
             model: model.chars().take(MAX_MODEL_CHARS).collect(),
-            meaning: hash_request(target, body),
-            first_release_meaning: hash_as_first_release(api, &target.path, body),
+            meaning: hasher.finish(),
+            earlier_meanings: vec![
+                without_session,
+                hash_as_first_release(api, &target.path, body),
+            ],
+            name: hash_conversation(body).unwrap_or(without_session).into(),
         })
+    }
+
+    /// Describes a request that is too large to parse. Its retry must have the same bytes.
+    pub(crate) fn of_bytes(api: ModelApi, target: &RequestTarget, body: &[u8]) -> Self {
+        let mut hasher = MeaningHasher::new(&target.path);
+        hasher.add_bytes(body);
+        let name = hasher.clone().finish().into();
+        hasher.add("session", &target.session.clone().into());
+        Self {
+            api,
+            model: "a model".into(),
+            meaning: hasher.finish(),
+            earlier_meanings: Vec::new(),
+            name,
+        }
     }
 }
 
-fn hash_request(target: &RequestTarget, body: &Value) -> Meaning {
+/// Returns `None` for a request that has its conversation in an unknown field.
+fn hash_conversation(body: &Value) -> Option<Meaning> {
+    let fields = [
+        "messages",
+        "input",
+        "contents",
+        "prompt",
+        "input_ids",
+        "text",
+    ];
+    let field = fields.into_iter().find(|name| !body[name].is_null())?;
+    let mut hasher = MeaningHasher::new("conversation");
+    hasher.add(field, &body[field]);
+    Some(hasher.finish())
+}
+
+fn hash_request(target: &RequestTarget, body: &Value) -> MeaningHasher {
     let mut hasher = MeaningHasher::new(&target.path);
     // The hash of the first releases has "stream" in this place.
     hasher.add("options", &target.options.clone().into());
@@ -211,7 +266,7 @@ fn hash_request(target: &RequestTarget, body: &Value) -> Meaning {
     };
     let fields = body.as_object().into_iter().flatten().filter(counts);
     hasher.add_fields(fields);
-    hasher.finish()
+    hasher
 }
 
 fn hash_as_first_release(api: ModelApi, path: &str, body: &Value) -> Meaning {
@@ -311,10 +366,10 @@ mod tests {
     }
 
     #[test]
-    fn service_path_and_query_count_but_not_the_key() {
+    fn service_path_query_and_key_count() {
         let hash = |path| read_at(path, &json!({})).unwrap().meaning;
         let first = hash("/a/deployments/x?alt=sse");
-        assert_eq!(first, hash("/a/deployments/x?key=1&alt=sse"));
+        assert_ne!(first, hash("/a/deployments/x?key=1&alt=sse"));
         assert_ne!(first, hash("/b/deployments/x?alt=sse"));
         assert_ne!(first, hash("/a/deployments/y?alt=sse"));
         assert_ne!(first, hash("/a/deployments/x"));
@@ -341,6 +396,20 @@ mod tests {
             let hash = |body| read(body).unwrap().meaning;
             assert_ne!(hash(&first), hash(&other), "{field}");
         }
+    }
+
+    #[test]
+    fn earlier_fingerprints_ignore_the_key_and_the_name_ignores_options_too() {
+        let body = json!({"messages": ["hi"]});
+        let [first, second] = ["/?key=1", "/?key=2"].map(|path| read_at(path, &body).unwrap());
+        assert_eq!(first.earlier_meanings, second.earlier_meanings);
+        assert!(!first.earlier_meanings.contains(&first.meaning));
+        let name = |body| read(&body).unwrap().name;
+        assert_eq!(
+            first.name,
+            name(json!({"messages": ["hi"], "stream": true}))
+        );
+        assert_ne!(first.name, name(json!({"messages": ["ho"]})));
     }
 
     #[test]

@@ -5,12 +5,13 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{Request, StatusCode};
+use http::{HeaderValue, Request, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -37,6 +38,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
                 accepted = listener.accept(), if refused.len() < MAX_REFUSALS => accepted,
                 Some(_) = served.join_next() => continue,
                 Some(_) = refused.join_next() => continue,
+                () = self.closing.cancelled() => break,
             };
             let (stream, peer) = match accepted {
                 Ok(accepted) => accepted,
@@ -57,22 +59,32 @@ impl<K: TurnKeeper> ModelProxy<K> {
                 refused.spawn(refuse_connection(stream, limit));
             }
         }
+        drop(listener);
+        tokio::join!(served.join_all(), refused.join_all());
     }
 
     async fn serve_connection(self: Arc<Self>, stream: TcpStream, connection: Connection) {
         let _ = stream.set_nodelay(true);
+        let opening = Mutex::new(Some(self.turns.keeper.begin_call(None)));
         let service = service_fn(|mut request: Request<Incoming>| {
+            opening.lock().take();
             request.extensions_mut().insert(connection.clone());
             let answered = self.answer(request.map(box_body));
             async {
-                match answered.await {
+                let mut response = match answered.await {
                     // The agent cannot see the host's network, so it is told the cause.
                     Err(e @ ProxyError::Unreachable(_)) => {
                         ProxyError::refuse(StatusCode::BAD_GATEWAY, e.describe()).into_response()
                     }
                     // Another error ends the connection, as it would without the proxy.
                     answered => answered,
+                }?;
+                let is_switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+                if self.closing.is_cancelled() && !is_switched {
+                    let close = HeaderValue::from_static("close");
+                    response.headers_mut().insert(header::CONNECTION, close);
                 }
+                Ok::<_, ProxyError>(response)
             }
         });
         let serving = http1::Builder::new()

@@ -8,19 +8,21 @@ use http::{Response, header, response};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
 
 use crate::api::ModelApi;
 use crate::framing::Framing;
-use crate::generation::{Completion, Generation};
+use crate::generation::Completion;
+use crate::sent_calls::Call;
 use crate::{Answer, AnswerGate, AnswerHead, Body, ProxyError};
 
 /// A client hears something this often while its response is held.
 const KEEP_ALIVE_TIME: Duration = Duration::from_secs(1);
-/// The head of a document of this size waits up to [`LARGE_DOCUMENT_TIME`] for its end: only a
-/// status can tell a client that the document exceeds the limit.
-const LARGE_DOCUMENT_BYTES: usize = 1 << 20;
-const LARGE_DOCUMENT_TIME: Duration = Duration::from_secs(20);
+/// The head of an answer that is held whole waits so long for the answer's end.
+const HEAD_TIME: Duration = Duration::from_secs(5);
+/// A client that hangs up after so long a wait for held bytes has given up because of the proxy.
+const NOTICED_TIME: Duration = Duration::from_secs(2);
 
 /// A part of a body. `Ok(None)` is its regular end.
 type Part = std::io::Result<Option<Bytes>>;
@@ -62,6 +64,8 @@ struct Client {
     sent: usize,
     has_events: bool,
     keep_alive_at: Instant,
+    /// The time of its request, or of the last byte that it got.
+    heard_at: Instant,
 }
 
 impl Client {
@@ -84,7 +88,19 @@ impl Client {
     fn send(&mut self, data: Bytes) {
         if !data.is_empty() {
             let _ = self.parts.send(Ok(Some(data)));
-            self.keep_alive_at = Instant::now() + KEEP_ALIVE_TIME;
+            self.heard_at = Instant::now();
+            self.keep_alive_at = self.heard_at + KEEP_ALIVE_TIME;
+        }
+    }
+
+    /// Sends keep-alives until `wait` is over.
+    async fn keep_alive_during<T>(&mut self, wait: impl Future<Output = T>) -> T {
+        let mut wait = std::pin::pin!(wait);
+        loop {
+            tokio::select! {
+                result = &mut wait => return result,
+                () = sleep_until(self.keep_alive_at) => self.send_keep_alive(),
+            }
         }
     }
 
@@ -116,7 +132,7 @@ impl Client {
 
 /// One response on its way to one client.
 pub(crate) struct Delivery<G> {
-    generation: Generation,
+    call: Call,
     gate: G,
     client: Client,
     /// The gate opens only once the model has finished.
@@ -124,15 +140,11 @@ pub(crate) struct Delivery<G> {
 }
 
 impl<G: AnswerGate> Delivery<G> {
-    pub(crate) fn new(
-        generation: Generation,
-        gate: G,
-        holds_whole: bool,
-    ) -> (Self, PendingResponse) {
+    pub(crate) fn new(call: Call, gate: G, holds_whole: bool) -> (Self, PendingResponse) {
         let ((head_sender, head), (sender, parts)) =
             (oneshot::channel(), mpsc::unbounded_channel());
         let client = Client {
-            api: generation.api(),
+            api: call.generation.api(),
             head_sender: Some(head_sender),
             head: None,
             framing: Framing::Opaque,
@@ -140,9 +152,10 @@ impl<G: AnswerGate> Delivery<G> {
             sent: 0,
             has_events: false,
             keep_alive_at: Instant::now(),
+            heard_at: Instant::now(),
         };
         let delivery = Self {
-            generation,
+            call,
             gate,
             client,
             holds_whole,
@@ -151,68 +164,114 @@ impl<G: AnswerGate> Delivery<G> {
     }
 
     /// Delivers the response. Gives it back if the client hangs up before it could act on it.
-    pub(crate) async fn run(mut self) -> Option<(Generation, G)> {
+    pub(crate) async fn run(mut self, instance_end: &CancellationToken) -> Option<(Call, G)> {
         // The HTTP server drops the receiver when the client hangs up, or has taken the whole body.
         let parts = self.client.parts.clone();
         let passed = tokio::select! {
             biased;
-            () = parts.closed() => return Some((self.generation, self.gate)),
-            passed = self.pass_response() => passed,
+            () = parts.closed() => None,
+            passed = self.pass_response() => Some(passed),
+            () = instance_end.cancelled() => {
+                Some(Err(ProxyError::Withheld("the sandbox's instance has ended".into())))
+            }
         };
         match passed {
-            Ok(rest) => {
+            Some(Ok(rest)) => {
+                self.call.use_up();
                 self.client.send_end(rest);
                 self.gate.finish(parts.closed()).await;
             }
-            Err(e) => self.client.send_error(e),
+            Some(Err(e)) => {
+                if matches!(e, ProxyError::Withheld(_) | ProxyError::Refused(_)) {
+                    self.gate.mark_cut();
+                }
+                self.client.send_error(e);
+            }
+            None => {
+                if self.has_kept_client_waiting() {
+                    self.gate.mark_cut();
+                }
+                return Some((self.call, self.gate));
+            }
         }
         None
     }
 
-    /// Sends text once the sandbox is captured. Returns the rest once the agent may act on it.
-    async fn pass_response(&mut self) -> Result<Bytes, ProxyError> {
-        let head = self.generation.wait_for_head().await?;
-        let framing = Framing::from_headers(&head.headers);
-        let to_journal = head.status.is_success().then(|| AnswerHead::new(&head));
-        if self.holds_whole {
-            self.generation.wait_for_end().await?;
-        } else if !framing.is_stream() {
-            self.wait_for_document().await?;
-        }
-        self.open_gate().await;
-        (self.client.head, self.client.framing) = (Some(head), framing);
-        self.client.keep_alive_at = Instant::now() + KEEP_ALIVE_TIME;
-        if framing.is_stream() {
-            self.client.begin_body();
-        }
-        let Completion { body, at } = self.pass_early_text().await?;
-        self.gate.mark_complete();
-        let rest = body.slice(self.client.sent..);
-        let Some(head) = to_journal else {
-            return Ok(rest);
-        };
-        let mut release = std::pin::pin!(self.gate.release(Answer { head, body }, at));
-        loop {
-            tokio::select! {
-                released = &mut release => return released.map(|()| rest),
-                () = sleep_until(self.client.keep_alive_at) => self.client.send_keep_alive(),
-            }
-        }
+    fn has_kept_client_waiting(&self) -> bool {
+        let (generation, heard_at) = (&self.call.generation, self.client.heard_at.into_std());
+        let is_noticed = |since: std::time::Instant| since.elapsed() >= NOTICED_TIME;
+        generation.find_completion_time().is_some_and(is_noticed)
+            || is_noticed(heard_at) && generation.has_news(self.client.sent, heard_at)
     }
 
-    /// Gives a document a moment to arrive whole. It then keeps no capture waiting.
-    async fn wait_for_document(&mut self) -> Result<(), ProxyError> {
-        let mut end = timeout(KEEP_ALIVE_TIME, self.generation.wait_for_end()).await;
-        if end.is_err() && self.generation.len() > LARGE_DOCUMENT_BYTES {
-            end = timeout(LARGE_DOCUMENT_TIME, self.generation.wait_for_end()).await;
+    /// Sends text once the sandbox is captured. Returns the rest once the agent may act on it.
+    async fn pass_response(&mut self) -> Result<Bytes, ProxyError> {
+        let head = self.call.generation.wait_for_head().await?;
+        let to_journal = head.status.is_success().then(|| AnswerHead::new(&head));
+        self.client.framing = Framing::from_headers(&head.headers);
+        self.client.head = Some(head);
+        let Completion { body, at } = if self.holds_whole {
+            self.hold_whole().await?
+        } else {
+            self.stream_text().await?
+        };
+        let rest = body.slice(self.client.sent..);
+        if let Some(head) = to_journal {
+            let release = self.gate.release(Answer { head, body }, at);
+            self.client.keep_alive_during(release).await?;
         }
-        end.map_or(Ok(()), |end| end.map(drop))
+        Ok(rest)
+    }
+
+    /// Opens the gate when the model begins to answer.
+    async fn stream_text(&mut self) -> Result<Completion, ProxyError> {
+        let is_stream = self.client.framing.is_stream();
+        if !is_stream {
+            // A document that arrives whole within a moment keeps no capture waiting.
+            let end = timeout(KEEP_ALIVE_TIME, self.call.generation.wait_for_end()).await;
+            end.map_or(Ok(()), |end| end.map(drop))?;
+        }
+        self.open_gate().await;
+        self.client.keep_alive_at = Instant::now() + KEEP_ALIVE_TIME;
+        if is_stream {
+            self.client.begin_body();
+        }
+        let completion = self.pass_early_text().await?;
+        self.gate.mark_complete();
+        Ok(completion)
+    }
+
+    /// Opens the gate when the model has finished. The head and the keep-alives of a slow answer
+    /// pass beside the gate, so that they delay no capture.
+    async fn hold_whole(&mut self) -> Result<Completion, ProxyError> {
+        // Gemini CLI does not repeat a request whose head it has got.
+        let may_pass_head = self.client.api != ModelApi::Gemini;
+        let is_slow = async {
+            sleep(HEAD_TIME).await;
+            self.gate.wait_for_capture().await;
+        };
+        let end = tokio::select! {
+            end = self.call.generation.wait_for_end() => Some(end),
+            () = is_slow, if may_pass_head => None,
+        };
+        let completion = match end {
+            Some(end) => end?,
+            None => self.pass_early_text().await?,
+        };
+        self.gate.mark_complete();
+        if self.client.head.is_none() {
+            (self.client.keep_alive_during(self.gate.wait_to_pass())).await;
+        } else {
+            self.gate.wait_to_pass().await;
+            self.client.keep_alive_at = Instant::now() + KEEP_ALIVE_TIME;
+        }
+        Ok(completion)
     }
 
     async fn open_gate(&mut self) {
         tokio::select! {
             biased;
-            _ = self.generation.wait_for_end() => {}
+            _ = self.call.generation.wait_for_end() => {}
             () = self.gate.wait_to_pass() => return,
         }
         self.gate.mark_complete();
@@ -225,8 +284,9 @@ impl<G: AnswerGate> Delivery<G> {
         // The length of the body when the client last heard something.
         let mut told = 0;
         loop {
-            let snapshot = self.generation.take_snapshot(self.client.sent);
+            let snapshot = (self.call.generation).take_snapshot(self.client.sent, self.holds_whole);
             if !snapshot.early.is_empty() {
+                self.client.begin_body();
                 self.client.sent += snapshot.early.len();
                 self.client.has_events = snapshot.has_events;
                 self.client.send(snapshot.early);
@@ -235,14 +295,14 @@ impl<G: AnswerGate> Delivery<G> {
             if let Some(end) = snapshot.end {
                 return end;
             }
-            let has_news = snapshot.len > told || self.client.head.is_some();
+            let has_news = snapshot.len > told || self.client.head.is_some() && !self.holds_whole;
             tokio::select! {
                 biased;
                 () = sleep_until(self.client.keep_alive_at), if has_news => {
                     self.client.send_keep_alive();
                     told = snapshot.len;
                 }
-                () = self.generation.wait_for_change() => {}
+                () = self.call.generation.wait_for_change() => {}
             }
         }
     }

@@ -24,7 +24,8 @@ pub(crate) struct EarlyText {
     scanned: usize,
     /// The early part is over.
     has_ended: bool,
-    has_events: bool,
+    /// The length of the early part up to the end of its first event that is no comment.
+    opening_len: Option<usize>,
 }
 
 impl EarlyText {
@@ -35,7 +36,7 @@ impl EarlyText {
             len: 0,
             scanned: 0,
             has_ended: false,
-            has_events: false,
+            opening_len: None,
         }
     }
 
@@ -50,7 +51,10 @@ impl EarlyText {
             };
             match self.classify_event(&rest[..len]) {
                 Some(EventKind::Comment) => self.len += len,
-                Some(EventKind::Text) => (self.len, self.has_events) = (self.len + len, true),
+                Some(EventKind::Text) => {
+                    self.len += len;
+                    self.opening_len.get_or_insert(self.len);
+                }
                 None => self.has_ended = true,
             }
         }
@@ -63,7 +67,14 @@ impl EarlyText {
 
     /// Returns whether the early part holds more than comments.
     pub(crate) fn has_events(&self) -> bool {
-        self.has_events
+        self.opening_len.is_some()
+    }
+
+    /// Returns the length of the part that passes even if the answer is held whole. The Responses
+    /// API has no keep-alive that Codex counts before its event `response.created`.
+    pub(crate) fn count_opening(&self) -> usize {
+        let is_needed = self.api == ModelApi::OpenAiResponses;
+        self.opening_len.filter(|_| is_needed).unwrap_or(0)
     }
 
     /// Returns `None` if the event is unknown, is unreadable, or lets the agent act.
@@ -83,6 +94,7 @@ impl EarlyText {
             ModelApi::OpenAiResponses => is_responses_text(&data),
             ModelApi::Gemini => is_gemini_text(&data),
             ModelApi::GeminiInteractions => is_interactions_text(&data),
+            ModelApi::Completions => false,
         };
         is_text.then_some(EventKind::Text)
     }

@@ -90,7 +90,7 @@ impl Framing {
                 let headers = [(":message-type", "exception"), kind];
                 Some(encode_aws_frame(&headers, error.to_string().as_bytes()))
             }
-            (_, ModelApi::Gemini | ModelApi::OpenAiChat) => {
+            (_, ModelApi::Gemini | ModelApi::OpenAiChat | ModelApi::Completions) => {
                 Some(format!("data: {error}\n\n").into())
             }
             _ => Some(format!("event: error\ndata: {error}\n\n").into()),

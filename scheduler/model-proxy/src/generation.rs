@@ -12,7 +12,7 @@ use crate::api::ModelApi;
 use crate::budget::Reservation;
 use crate::events::EarlyText;
 use crate::framing::Framing;
-use crate::{Answer, AnswerHead, Body, MAX_BODY, ProxyError};
+use crate::{Answer, AnswerHead, Body, ProxyError};
 
 /// Providers send keep-alives more often. A body that is silent for so long is taken for dead.
 const STALL_TIME: Duration = Duration::from_secs(60);
@@ -44,10 +44,6 @@ impl Progress {
     }
 
     fn append(&mut self, data: &[u8]) -> Result<(), ProxyError> {
-        if self.body.len() + data.len() > MAX_BODY {
-            tracing::warn!(limit = MAX_BODY, "the response of a model is too large");
-            return Err(ProxyError::too_large("response"));
-        }
         self.memory.grow(data.len())?;
         self.body.extend_from_slice(data);
         self.early.scan(&self.body);
@@ -153,7 +149,8 @@ impl Drop for Feed {
     }
 }
 
-/// The reading end of a response.
+/// A reading end of a response.
+#[derive(Clone)]
 pub(crate) struct Generation {
     progress: watch::Receiver<Progress>,
     /// The time at which a retry last took it over.
@@ -197,15 +194,26 @@ impl Generation {
         let _ = self.progress.changed().await;
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.progress.borrow().read_body().len()
+    /// Returns whether the model has sent anything since `time` that lies beyond `offset`.
+    pub(crate) fn has_news(&self, offset: usize, time: Instant) -> bool {
+        let progress = self.progress.borrow();
+        progress.read_body().len() > offset && progress.heard_at > time
     }
 
-    pub(crate) fn take_snapshot(&mut self, offset: usize) -> Snapshot {
+    pub(crate) fn find_completion_time(&self) -> Option<Instant> {
+        Some(self.progress.borrow().end.as_ref()?.as_ref().ok()?.at)
+    }
+
+    pub(crate) fn take_snapshot(&mut self, offset: usize, holds_whole: bool) -> Snapshot {
         let progress = self.progress.borrow_and_update();
         let body = progress.read_body();
+        let early_len = if holds_whole {
+            progress.early.count_opening()
+        } else {
+            progress.early.len()
+        };
         Snapshot {
-            early: Bytes::copy_from_slice(&body[offset..progress.early.len()]),
+            early: Bytes::copy_from_slice(&body[offset..early_len]),
             has_events: progress.early.has_events(),
             len: body.len(),
             end: progress.end.clone(),
@@ -220,14 +228,22 @@ impl Generation {
         Some((Answer { head, body }, at))
     }
 
-    /// Hands it to a retry. Returns `None` if the model seems to hang: it has been silent all
-    /// through the last retry, or for long within the body.
-    pub(crate) fn begin_retry(mut self) -> Option<Self> {
+    /// Returns false if it has failed, or if the model has been silent for long within the body.
+    pub(crate) fn is_sound(&self) -> bool {
         let progress = self.progress.borrow();
-        let is_stalled = self.retried_at.is_some_and(|at| progress.heard_at <= at)
-            || progress.head.is_some() && progress.heard_at.elapsed() > STALL_TIME;
-        drop(progress);
-        self.retried_at = Some(Instant::now());
-        (!is_stalled).then_some(self)
+        let is_success = |head: &response::Parts| head.status.is_success();
+        progress.head.as_ref().is_none_or(is_success)
+            && match &progress.end {
+                Some(end) => end.is_ok(),
+                None => progress.head.is_none() || progress.heard_at.elapsed() <= STALL_TIME,
+            }
+    }
+
+    /// Hands it to a retry. Returns false if it is not sound, or if the model has been silent all
+    /// through the last retry.
+    pub(crate) fn begin_retry(&mut self) -> bool {
+        let heard_at = self.progress.borrow().heard_at;
+        let last_retry = self.retried_at.replace(Instant::now());
+        self.is_sound() && last_retry.is_none_or(|at| heard_at > at)
     }
 }

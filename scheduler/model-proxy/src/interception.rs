@@ -7,7 +7,7 @@ use http::{Method, Request, Response};
 use crate::api::{Endpoint, RequestTarget};
 use crate::proxy::ModelProxy;
 use crate::steps::{Outcome, StepRequest};
-use crate::{Body, Peer, ProxyError, TurnKeeper};
+use crate::{Body, OpenCall, Peer, ProxyError, TurnKeeper};
 
 /// Sends a request to its model. It may outlive the client's connection.
 pub type SendRequest =
@@ -20,6 +20,8 @@ pub struct ModelCall {
     pub server: String,
     pub peer: Peer,
     pub send: SendRequest,
+    /// It stands for the call until its request is read.
+    pub unread: OpenCall,
 }
 
 /// The part of a [`ModelProxy`] that the egress proxy calls.
@@ -29,25 +31,43 @@ pub trait Interceptor: Send + Sync {
 
     /// Notes traffic to a model server that may ask for a step in a way that ends no turn.
     fn count_unrecognized(&self, path: &str);
+
+    /// Notes that a client begins a call: it connects, or sends a request that may be a step.
+    fn begin_unread_call(&self) -> OpenCall;
+
+    /// Notes a request that is no step.
+    fn begin_call_to(&self, path: &str) -> OpenCall;
+
+    /// Lets new connections wait for the next daemon, and ends each connection with its response.
+    fn close(&self);
+
+    fn is_closed(&self) -> bool;
+
+    /// Notes a connection that is left for the next daemon.
+    fn note_waiting_connection(&self);
 }
 
 /// Returns whether a POST to this path may ask for the next step.
 pub fn may_be_step(path: &str) -> bool {
     // Other paths with this end add a message to a thread, which is a write.
     let is_of_thread = path.contains("/threads/");
-    matches!(Endpoint::recognize(&Method::POST, path), Endpoint::Step(_)) && !is_of_thread
+    matches!(
+        Endpoint::recognize_at_server(&Method::POST, path),
+        Endpoint::Step(_)
+    ) && !is_of_thread
 }
 
 /// Returns whether the proxy does not know the purpose of a POST to this path.
 pub fn is_unrecognized(path: &str) -> bool {
-    Endpoint::recognize(&Method::POST, path) == Endpoint::Unrecognized
+    Endpoint::recognize_at_server(&Method::POST, path) == Endpoint::Unrecognized
 }
 
 impl<K: TurnKeeper> Interceptor for ModelProxy<K> {
     fn intercept(&self, call: ModelCall) -> BoxFuture<'_, Result<Outcome, ProxyError>> {
         Box::pin(async move {
             let (head, body) = call.request.into_parts();
-            let Endpoint::Step(api) = Endpoint::recognize(&head.method, head.uri.path()) else {
+            let Endpoint::Step(api) = Endpoint::recognize_at_server(&head.method, head.uri.path())
+            else {
                 return Ok(Outcome::NoStep(Request::from_parts(head, body)));
             };
             let mut target = RequestTarget::new(&head);
@@ -57,6 +77,7 @@ impl<K: TurnKeeper> Interceptor for ModelProxy<K> {
                 target,
                 request: Request::from_parts(head, body),
                 peer: Some(call.peer),
+                unread: Some(call.unread),
             };
             // The turn's gate counts as work of the sandbox.
             let answered = self.turns.answer_step(step, call.send).await;
@@ -66,6 +87,26 @@ impl<K: TurnKeeper> Interceptor for ModelProxy<K> {
 
     fn count_unrecognized(&self, path: &str) {
         self.turns.keeper.count_unrecognized(path);
+    }
+
+    fn begin_unread_call(&self) -> OpenCall {
+        self.turns.keeper.begin_call(None)
+    }
+
+    fn begin_call_to(&self, path: &str) -> OpenCall {
+        self.begin_other_call(path)
+    }
+
+    fn close(&self) {
+        self.closing.cancel();
+    }
+
+    fn is_closed(&self) -> bool {
+        self.closing.is_cancelled()
+    }
+
+    fn note_waiting_connection(&self) {
+        self.turns.keeper.note_waiting_connection();
     }
 }
 
@@ -79,6 +120,9 @@ mod tests {
             "/v1/messages",
             "/rollout/7/v1/chat/completions",
             "/model/m/converse",
+            "/v1/completions",
+            "/generate",
+            "/completion",
         ] {
             assert!(may_be_step(path), "{path}");
         }

@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use crate::{Answer, ProxyError, TurnRequest};
+use crate::{Answer, CallName, ProxyError, TurnRequest};
 
 /// The ports of an agent's connection, as its sandbox sees them.
 #[derive(Debug, Clone, Copy)]
@@ -13,22 +13,41 @@ pub struct Peer {
     pub server_port: Option<u16>,
 }
 
+/// The source of a request for the next step.
+#[derive(Debug, Clone, Copy)]
+pub struct Origin {
+    /// `None` for a client outside the sandbox.
+    pub peer: Option<Peer>,
+    /// The request has taken over the call of an earlier instance.
+    pub has_earlier_call: bool,
+}
+
+/// A call that a client inside the sandbox waits for. Dropping it ends that wait.
+pub type OpenCall = Box<dyn Send + Sync>;
+
 /// Checkpoints the sandbox of an agent, and journals the answers of its model.
 pub trait TurnKeeper: Send + Sync + 'static {
     type Gate: AnswerGate;
 
-    /// Starts the checkpoint that ends a turn, and does not wait for it. `peer` is `None` for a
-    /// client outside the sandbox.
+    /// Starts the checkpoint that ends a turn, and does not wait for it.
     fn begin_boundary(
         &self,
         request: &TurnRequest,
-        peer: Option<Peer>,
+        origin: Origin,
     ) -> impl Future<Output = Result<EndOfTurn<Self::Gate>, ProxyError>> + Send;
 
     /// Notes any request to a model. The result is dropped when its response has ended.
     fn begin_request(&self) -> Box<dyn Send> {
         Box::new(())
     }
+
+    /// Notes a call that has no gate. It has no name until its request is read.
+    fn begin_call(&self, _name: Option<CallName>) -> OpenCall {
+        Box::new(())
+    }
+
+    /// Notes a connection that is left for the next daemon.
+    fn note_waiting_connection(&self) {}
 
     /// Notes a request that may ask for the next step in a way that the proxy does not know.
     fn count_unrecognized(&self, path: &str);
@@ -44,6 +63,9 @@ pub struct EndOfTurn<G> {
 /// Holds one answer back. The proxy calls its methods in this order. It cancels any of them if the
 /// agent hangs up, and drops the gate if the model breaks off.
 pub trait AnswerGate: Send + 'static {
+    /// Waits until the sandbox is captured for this request. The answer does not count as passing.
+    fn wait_for_capture(&mut self) -> impl Future<Output = ()> + Send;
+
     /// Waits until the first byte may pass. Called when the model begins to answer, and again after
     /// [`Self::mark_complete`] if it was still waiting.
     fn wait_to_pass(&mut self) -> impl Future<Output = ()> + Send;
@@ -62,6 +84,9 @@ pub trait AnswerGate: Send + 'static {
     /// Notes that the last byte is on its way to the agent. `written` ends when the proxy has it no
     /// more.
     fn finish(self, written: impl Future<Output = ()> + Send) -> impl Future<Output = ()> + Send;
+
+    /// Notes that the proxy is the cause if the agent gets no answer.
+    fn mark_cut(&mut self) {}
 
     /// Called instead of [`Self::finish`] if the agent hung up before it could act. Returns when
     /// the journal offers the answer to a retry. `answer` yields it and the time of its completion,

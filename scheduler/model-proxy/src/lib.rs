@@ -14,9 +14,10 @@
 //! | `proxy`, `websocket`, `socket` | route HTTP requests and WebSocket messages |
 //! | `steps`, `turns` | read a request for the next step; begin its turn |
 //! | `delivery`, `abandoned` | pass a response to its client, or keep it for the retry |
+//! | `sent_calls` | keep a call for the retry of a restored agent |
 //! | `generation` | a response while it arrives from the model |
 //! | `upstream`, `egress`, `services`, `keys`, `mask`, `permit` | reach model services |
-//! | `events`, `framing`, `api`, `meaning` | read the formats of model APIs, without IO |
+//! | `events`, `framing`, `api`, `session`, `meaning` | read the formats of model APIs, without IO |
 //! | `keeper`, `answer`, `budget`, `error` | used by all |
 //!
 //! The daemon's `agent/` is the keeper. `cluster-tests/model-server` tests the proxy by itself, and
@@ -40,7 +41,9 @@ mod mask;
 mod meaning;
 mod permit;
 mod proxy;
+mod sent_calls;
 mod services;
+mod session;
 mod socket;
 mod steps;
 mod turns;
@@ -53,22 +56,35 @@ pub use answer::{Answer, AnswerHead};
 pub use api::{ModelApi, TurnRequest};
 pub use error::{ProxyError, SettingError};
 pub use interception::{Interceptor, ModelCall, SendRequest, is_unrecognized, may_be_step};
-pub use keeper::{AnswerGate, EndOfTurn, Peer, TurnKeeper};
+pub use keeper::{AnswerGate, EndOfTurn, OpenCall, Origin, Peer, TurnKeeper};
 pub use keys::{KeySource, PLACEHOLDER_KEY};
 pub use mask::Mask;
-pub use meaning::Meaning;
+pub use meaning::{CallName, Meaning};
 pub use permit::{ServiceUse, UseCheck};
 pub use proxy::{ModelProxy, ProxyLimits, ProxySettings};
+pub use sent_calls::SentCalls;
 pub use services::Services;
 pub use steps::Outcome;
 pub use upstream::Upstream;
 
-/// The largest request and answer of a turn.
+/// The largest request that is parsed, and the largest answer that is journaled.
 const MAX_BODY: usize = 32 << 20;
 
 /// The body of a request or an answer.
 pub type Body = http_body_util::combinators::UnsyncBoxBody<bytes::Bytes, std::io::Error>;
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Keeps `held` until a response has ended.
+pub fn hold_for_body(
+    response: http::Response<Body>,
+    held: impl Send + 'static,
+) -> http::Response<Body> {
+    let hold = move |error| {
+        let _held = &held;
+        error
+    };
+    response.map(|body| body.map_err(hold).boxed_unsync())
+}
 
 /// Converts any body to that of the proxy.
 pub fn box_body<B>(body: B) -> Body

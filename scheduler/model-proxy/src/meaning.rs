@@ -12,7 +12,26 @@ const HINTS: [&str; 1] = ["cache_control"];
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Meaning(pub [u8; 32]);
 
+/// A short and loose hash of a request. It tells whether an agent has repeated a cut call, also if
+/// that agent has changed its options for the retry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CallName(pub u64);
+
+impl CallName {
+    /// Names a request that is no step.
+    pub(crate) fn of_path(path: &str) -> Self {
+        MeaningHasher::new(path).finish().into()
+    }
+}
+
+impl From<Meaning> for CallName {
+    fn from(Meaning(hash): Meaning) -> Self {
+        Self(u64::from_le_bytes(std::array::from_fn(|at| hash[at])))
+    }
+}
+
 /// Hashes the fields of a request.
+#[derive(Clone)]
 pub(crate) struct MeaningHasher(blake3::Hasher);
 
 impl MeaningHasher {
@@ -36,6 +55,11 @@ impl MeaningHasher {
         for (name, value) in fields {
             self.add(name, value);
         }
+    }
+
+    pub(crate) fn add_bytes(&mut self, bytes: &[u8]) {
+        self.add_start(b'#', bytes.len());
+        self.0.update(bytes);
     }
 
     pub(crate) fn finish(self) -> Meaning {

@@ -5,20 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Method, Request, Response, StatusCode, header, request};
-use http_body_util::BodyExt;
 use tidepool_basics::tasks;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::api::{Endpoint, ModelApi, RequestTarget};
-use crate::budget::MemoryBudget;
 use crate::keys::{ApiKey, insert_key};
 use crate::permit::{Permit, ServiceUse, UseCheck};
 use crate::steps::{Outcome, StepRequest};
 use crate::turns::Turns;
 use crate::upstream::{Upstream, is_websocket};
 use crate::websocket::Relay;
-use crate::{Body, Peer, ProxyError, Services, TurnKeeper};
+use crate::{
+    Body, CallName, OpenCall, Peer, ProxyError, SentCalls, Services, TurnKeeper, hold_for_body,
+};
 
 /// The limits of one sandbox.
 #[derive(Debug, Clone, Copy)]
@@ -27,8 +27,6 @@ pub struct ProxyLimits {
     pub connections: usize,
     /// A connection without a request is closed after so long.
     pub idle_time: Duration,
-    /// The bytes of all open requests and responses. Further ones get status 429.
-    pub memory_bytes: usize,
 }
 
 impl Default for ProxyLimits {
@@ -36,7 +34,6 @@ impl Default for ProxyLimits {
         Self {
             connections: 1024,
             idle_time: Duration::from_secs(120),
-            memory_bytes: 512 << 20,
         }
     }
 }
@@ -52,6 +49,8 @@ pub struct ProxySettings {
     /// No byte of an answer passes before the model has finished, so no capture waits for a stream.
     pub holds_answers_whole: bool,
     pub limits: ProxyLimits,
+    /// All instances of the sandbox share them.
+    pub calls: Arc<SentCalls>,
 }
 
 /// The connection of a request, as an extension of that request.
@@ -90,15 +89,15 @@ async fn send_masked(
     })
 }
 
-/// A proxy for the agents of one sandbox.
+/// A proxy for the agents of one instance of a sandbox.
 pub struct ModelProxy<K> {
     upstream: Upstream,
     services: Services,
     check_use: Option<UseCheck>,
     pub(crate) limits: ProxyLimits,
     pub(crate) turns: Arc<Turns<K>>,
-    /// Ends the WebSockets when the proxy is dropped.
-    stop: DropGuard,
+    /// It is cancelled when new connections have to wait for the next daemon.
+    pub(crate) closing: CancellationToken,
 }
 
 impl<K: TurnKeeper> ModelProxy<K> {
@@ -112,38 +111,51 @@ impl<K: TurnKeeper> ModelProxy<K> {
                 keeper,
                 side_tasks: settings.side_tasks,
                 holds_answers_whole: settings.holds_answers_whole,
-                memory: MemoryBudget::new(settings.limits.memory_bytes),
+                holder: settings.calls.add_holder(),
+                calls: settings.calls,
                 abandoned: Arc::default(),
             }),
-            stop: CancellationToken::new().drop_guard(),
+            closing: CancellationToken::new(),
         })
+    }
+
+    /// Dropping the result tells the proxy that its instance has ended. That ends its WebSockets,
+    /// and leaves its calls to the next instance.
+    pub fn guard_instance(&self) -> DropGuard {
+        self.turns.holder.end.clone().drop_guard()
     }
 
     /// Answers a request whose path begins with the name of a service.
     pub async fn answer(&self, request: Request<Body>) -> Result<Response<Body>, ProxyError> {
         let open = self.turns.keeper.begin_request();
         let answered = self.try_answer(request).await;
-        let hold = move |error| {
-            let _held = &open;
-            error
-        };
-        let response = answered.or_else(ProxyError::into_response)?;
-        Ok(response.map(|body| body.map_err(hold).boxed_unsync()))
+        Ok(hold_for_body(
+            answered.or_else(ProxyError::into_response)?,
+            open,
+        ))
     }
 
     async fn try_answer(&self, request: Request<Body>) -> Result<Response<Body>, ProxyError> {
         let (head, body) = request.into_parts();
+        let is_inside = head.extensions.get::<Connection>().is_some();
+        let unread = is_inside.then(|| self.turns.keeper.begin_call(None));
         let request = self.route_request(head).await?;
         let head = &request.head;
         if head.method == Method::GET && is_websocket(&head.headers) {
             return self.open_websocket(request, body).await;
         }
         match Endpoint::recognize(&head.method, head.uri.path()) {
-            Endpoint::Step(api) => return self.answer_step(api, request, body).await,
+            Endpoint::Step(api) => return self.answer_step(api, request, body, unread).await,
             Endpoint::Unrecognized => self.turns.keeper.count_unrecognized(&request.target.path),
             Endpoint::Other => {}
         }
-        request.send(self.upstream.clone(), body).await
+        let open = unread.map(|_unread| self.begin_other_call(&request.target.path));
+        let response = request.send(self.upstream.clone(), body).await?;
+        Ok(hold_for_body(response, open))
+    }
+
+    pub(crate) fn begin_other_call(&self, path: &str) -> OpenCall {
+        self.turns.keeper.begin_call(Some(CallName::of_path(path)))
     }
 
     async fn route_request(&self, mut head: request::Parts) -> Result<RoutedRequest, ProxyError> {
@@ -181,8 +193,10 @@ impl<K: TurnKeeper> ModelProxy<K> {
         api: ModelApi,
         request: RoutedRequest,
         body: Body,
+        unread: Option<OpenCall>,
     ) -> Result<Response<Body>, ProxyError> {
         let upstream = self.upstream.clone();
+        let path = unread.as_ref().map(|_| request.target.path.clone());
         let key = request.key;
         let send = move |request| send_masked(upstream, key, request);
         let step = StepRequest {
@@ -190,10 +204,14 @@ impl<K: TurnKeeper> ModelProxy<K> {
             target: request.target,
             request: Request::from_parts(request.head, body),
             peer: request.connection.map(|connection| connection.peer),
+            unread,
         };
         match self.turns.answer_step(step, send.clone()).await? {
             Outcome::Answered(response) => Ok(response),
-            Outcome::NoStep(request) => send(request).await,
+            Outcome::NoStep(request) => {
+                let open = path.map(|path| self.begin_other_call(&path));
+                Ok(hold_for_body(send(request).await?, open))
+            }
         }
     }
 
@@ -221,7 +239,10 @@ impl<K: TurnKeeper> ModelProxy<K> {
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let peer = connection.as_ref().map(|connection| connection.peer);
             let relay = Relay::new(self.turns.clone(), target, key, peer);
-            let (service, stop) = (hyper::upgrade::on(&mut response), self.stop.token().clone());
+            let (service, stop) = (
+                hyper::upgrade::on(&mut response),
+                self.turns.holder.end.clone(),
+            );
             tasks::spawn(async move {
                 let _connection = connection;
                 stop.run_until_cancelled(relay.run(client, service, permit))

@@ -9,7 +9,7 @@ use tidepool_basics::tasks;
 use crate::api::{ModelApi, RequestTarget, TurnRequest};
 use crate::budget::Reservation;
 use crate::turns::{Turns, parse_request};
-use crate::{Body, MAX_BODY, Peer, ProxyError, TurnKeeper, box_body};
+use crate::{Body, MAX_BODY, OpenCall, Peer, ProxyError, TurnKeeper, box_body};
 
 /// A request whose path is that of a step.
 pub(crate) struct StepRequest {
@@ -17,6 +17,8 @@ pub(crate) struct StepRequest {
     pub(crate) target: RequestTarget,
     pub(crate) request: Request<Body>,
     pub(crate) peer: Option<Peer>,
+    /// It stands for the call until the call has a gate.
+    pub(crate) unread: Option<OpenCall>,
 }
 
 /// The result of a request whose path is that of a step.
@@ -27,7 +29,7 @@ pub enum Outcome {
 }
 
 impl<K: TurnKeeper> Turns<K> {
-    /// Calls `send` unless the journal or an abandoned response has the answer.
+    /// Calls `send` unless the journal or an earlier call has the answer.
     pub(crate) async fn answer_step<F>(
         &self,
         step: StepRequest,
@@ -37,13 +39,21 @@ impl<K: TurnKeeper> Turns<K> {
         F: Future<Output = Result<Response<Body>, ProxyError>> + Send + 'static,
     {
         let (mut head, body) = step.request.into_parts();
-        let mut memory = self.memory.begin_reservation();
+        let mut memory = self.calls.memory.begin_reservation();
         let json = read_body(body, &mut memory).await?;
         let encoding = head.headers.get(header::CONTENT_ENCODING).cloned();
         let target = step.target.clone();
         let side_tasks = self.side_tasks;
         let read = move |body: &_| TurnRequest::read(step.api, &target, body, side_tasks);
-        let parsed = parse_request(json.clone(), encoding, read).await?;
+        let parsed = match parse_request(json.clone(), encoding, read).await {
+            Err(ProxyError::Refused(_)) => {
+                let (target, body) = (step.target.clone(), json.clone());
+                let hash = move || TurnRequest::of_bytes(step.api, &target, &body);
+                let turn = tasks::spawn_blocking(hash).await;
+                Some(Some(turn.map_err(ProxyError::broken)?))
+            }
+            parsed => parsed?,
+        };
         if parsed.is_none() {
             self.keeper.count_unrecognized(&step.target.path);
         }
@@ -52,6 +62,7 @@ impl<K: TurnKeeper> Turns<K> {
             return Ok(Outcome::NoStep(Request::from_parts(head, body)));
         };
         let (response, feed) = self.begin_turn(turn, step.peer).await?;
+        drop(step.unread);
         // The proxy cannot read compressed events.
         let identity = HeaderValue::from_static("identity");
         head.headers.insert(header::ACCEPT_ENCODING, identity);
@@ -70,20 +81,18 @@ impl<K: TurnKeeper> Turns<K> {
 }
 
 async fn read_body(mut body: Body, memory: &mut Reservation) -> Result<Bytes, ProxyError> {
-    let (mut whole, mut refusal, mut len) = (BytesMut::new(), None, 0);
+    let (mut whole, mut refusal, mut discarded) = (BytesMut::new(), None, 0);
     // Read on after a refusal: a client that is cut off while it sends never sees the status.
-    while len <= 4 * MAX_BODY
+    while discarded <= 4 * MAX_BODY
         && let Some(frame) = body.frame().await
     {
         let data = frame.map_err(ProxyError::broken)?.into_data();
         let data = data.unwrap_or_default();
-        len += data.len();
-        if len > MAX_BODY {
-            refusal = Some(ProxyError::too_large("request"));
-        }
         refusal = refusal.or_else(|| memory.grow(data.len()).err());
         if refusal.is_none() {
             whole.extend_from_slice(&data);
+        } else {
+            discarded += data.len();
         }
     }
     refusal.map_or(Ok(whole.freeze()), Err)

@@ -12,10 +12,10 @@ use tokio::sync::Semaphore;
 
 use crate::abandoned::AbandonedResponses;
 use crate::api::count_values;
-use crate::budget::MemoryBudget;
 use crate::delivery::{Delivery, PendingResponse};
 use crate::generation::Feed;
-use crate::{EndOfTurn, MAX_BODY, Peer, ProxyError, TurnKeeper, TurnRequest};
+use crate::sent_calls::{Call, Holder, SentCalls};
+use crate::{EndOfTurn, MAX_BODY, Origin, Peer, ProxyError, TurnKeeper, TurnRequest};
 
 /// JSON values in one request.
 const MAX_VALUES: usize = 500_000;
@@ -24,13 +24,14 @@ const TURN_BYTES: usize = 128 << 10;
 /// Requests of all sandboxes that are parsed at once. JSON takes many times its size in memory.
 static PARSERS: Semaphore = Semaphore::const_new(2);
 
-/// The turns of one sandbox.
+/// The turns of one instance.
 pub(crate) struct Turns<K> {
     pub(crate) keeper: K,
     /// A request whose instructions contain one of these texts is not a turn.
     pub(crate) side_tasks: &'static [String],
     pub(crate) holds_answers_whole: bool,
-    pub(crate) memory: Arc<MemoryBudget>,
+    pub(crate) calls: Arc<SentCalls>,
+    pub(crate) holder: Holder,
     pub(crate) abandoned: Arc<AbandonedResponses>,
 }
 
@@ -41,24 +42,31 @@ impl<K: TurnKeeper> Turns<K> {
         request: TurnRequest,
         peer: Option<Peer>,
     ) -> Result<(PendingResponse, Option<Feed>), ProxyError> {
-        let (feed, fresh) = Feed::new(request.api, self.memory.reserve(TURN_BYTES)?);
-        let taken_over = self.abandoned.take_over(request.meaning).await;
-        let EndOfTurn { gate, journaled } = self.keeper.begin_boundary(&request, peer).await?;
-        let (generation, feed) = match (journaled, taken_over) {
-            (Some(answer), _) => {
-                feed.replay(&answer);
-                (fresh, None)
-            }
-            (None, Some(generation)) => (generation, None),
-            (None, None) => (fresh, Some(feed)),
+        let (meaning, holder) = (request.meaning, &self.holder);
+        let (feed, fresh) = Feed::new(request.api, self.calls.memory.reserve(TURN_BYTES)?);
+        let abandoned = self.abandoned.take_over(meaning).await;
+        let earlier = (abandoned.is_none()).then(|| self.calls.take_over(meaning, holder));
+        let earlier = earlier.flatten();
+        let origin = Origin {
+            peer,
+            has_earlier_call: earlier.is_some(),
         };
-        let (delivery, response) = Delivery::new(generation, gate, self.holds_answers_whole);
-        let abandoned = Arc::downgrade(&self.abandoned);
+        let EndOfTurn { gate, journaled } = self.keeper.begin_boundary(&request, origin).await?;
+        let (call, feed) = match (journaled, abandoned.or(earlier)) {
+            (Some(answer), taken_over) => {
+                // The journal may have this very call, whose commit only seemed to fail.
+                taken_over.into_iter().for_each(|mut call| call.use_up());
+                feed.replay(&answer);
+                (Call::of_replay(fresh), None)
+            }
+            (None, Some(call)) => (call, None),
+            (None, None) => (self.calls.enter(meaning, fresh, holder), Some(feed)),
+        };
+        let (delivery, response) = Delivery::new(call, gate, self.holds_answers_whole);
+        let (abandoned, instance_end) = (self.abandoned.clone(), holder.end.clone());
         tasks::spawn(async move {
-            if let Some((generation, gate)) = delivery.run().await
-                && let Some(abandoned) = abandoned.upgrade()
-            {
-                abandoned.keep(request.meaning, generation, gate);
+            if let Some((call, gate)) = delivery.run(&instance_end).await {
+                abandoned.keep(meaning, call, gate, instance_end);
             }
         });
         Ok((response, feed))
@@ -66,7 +74,7 @@ impl<K: TurnKeeper> Turns<K> {
 }
 
 /// Parses a request on a thread for blocking work, and calls `read` there. Returns `None` if the
-/// request is no JSON object.
+/// request is no JSON object. It refuses only a request that is too large to parse.
 pub(crate) async fn parse_request<T: Send + 'static>(
     body: Bytes,
     encoding: Option<HeaderValue>,

@@ -109,7 +109,7 @@ impl<K: TurnKeeper> Relay<K> {
         let Ok((client, service)) = tokio::try_join!(client, service) else {
             return;
         };
-        let reserve = || self.turns.memory.begin_reservation();
+        let reserve = || self.turns.calls.memory.begin_reservation();
         let (mut to_client, from_client) = open_socket(client, Role::Server, reserve()).await;
         let (to_service, from_service) = open_socket(service, Role::Client, reserve()).await;
         let (outbox, mut outgoing) = mpsc::channel(1);
@@ -291,6 +291,7 @@ impl<K: TurnKeeper> Relay<K> {
         } else {
             let memory = self
                 .turns
+                .calls
                 .memory
                 .reserve(message.len() + MAX_LANE_NAME_BYTES)?;
             queue_output(lane, Output::Message(message, memory), outbox);

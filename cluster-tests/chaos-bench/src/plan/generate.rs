@@ -244,6 +244,7 @@ fn add_trainers(Script { setup, steps }: &mut Script, seed: u64) {
         setup.host_options.push("--mask-cpu-wait=30".into());
     }
     insert_operation(steps, Operation::RestartTrainer, 8, random);
+    insert_operation(steps, Operation::CrashCalls, 6, random);
 }
 
 fn add_habits_of_docker(Script { setup, steps }: &mut Script, seed: u64) {

@@ -124,6 +124,8 @@ pub(crate) enum Operation {
     RunDetached,
     /// Takes a new sandbox over, repeats a keyed request, and lets a fork inherit a mask.
     RestartTrainer,
+    /// Kills a new sandbox while its agent asks a model, and checks that no answer is used twice.
+    CrashCalls,
     /// Asks for ready instances of a checkpoint, which wait through the next steps.
     KeepReady,
     /// Forks a checkpoint and rolls back to it several times, if possible with ready instances.

@@ -231,8 +231,8 @@ static void start_group(void) {
     write_version(GROUP_NOTE, group);
 }
 
-// An agent inside: it repeats its request until a whole response comes.
-static void ask_model(void) {
+// An agent inside: it repeats its request until a whole response comes. Returns that response.
+static char *ask_model(void) {
     char address[16], path[200], body[300], *response = (char *)content;
     const char *url = getenv("MODEL_URL") ?: getenv("OPENAI_BASE_URL");
     int port;
@@ -249,10 +249,17 @@ static void ask_model(void) {
             dprintf(fd, "POST %s/chat/completions HTTP/1.1\r\nHost: %s\r\nConnection: close\r\n"
                         "Authorization: %s\r\nContent-Length: %d\r\n\r\n%s",
                     path, address, getenv("TOKEN") ?: "none", length, body);
-        while ((more = read(fd, response + got, sizeof content - got)) > 0) got += more;
+        while ((more = read(fd, response + got, sizeof content - got - 1)) > 0) got += more;
         close(fd);
-        if (memmem(response, got, "finish_reason", 13)) return;
+        if (memmem(response, got, "finish_reason", 13)) return response[got] = 0, response;
     }
+}
+
+// Asks the same question several times on purpose, and prints the id of each answer.
+static int converse(long steps) {
+    signal(SIGPIPE, SIG_IGN);
+    while (steps--) printf("%.25s\n", strstr(ask_model(), "chatcmpl-"));
+    return 0;
 }
 
 // One write to the outside, never retried. `payment` is the server's address and a path.
@@ -320,7 +327,8 @@ static void act(const char *file) {
 int main(int argc, char **argv) {
     if (argc == 2 && !strcmp(argv[1], "add")) return add_typed_numbers();
     if (argc == 3 && !strcmp(argv[1], "hog")) return hog_memory(atol(argv[2]));
-    if (argc != 4) errx(2, "usage: chaos ACTION SLOT VERSION | chaos add | chaos hog MIB");
+    if (argc == 3 && !strcmp(argv[1], "converse")) return converse(atol(argv[2]));
+    if (argc != 4) errx(2, "usage: chaos ACTION SLOT VERSION | add | hog MIB | converse STEPS");
     snprintf(asked.action, sizeof asked.action, "%s", argv[1]);
     asked.slot = atol(argv[2]) % SLOTS, asked.version = atol(argv[3]);
     signal(SIGPIPE, SIG_IGN);

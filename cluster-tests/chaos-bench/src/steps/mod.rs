@@ -12,6 +12,7 @@ mod incidents;
 mod life;
 mod lifetimes;
 mod logs;
+mod model_calls;
 mod placement;
 mod ready;
 mod resize;
@@ -61,6 +62,7 @@ pub(crate) fn take_step(world: &mut World, step: Step) -> Checked<bool> {
             | Operation::Drain
             | Operation::Overfill
             | Operation::RestartTrainer
+            | Operation::CrashCalls
     );
     // Without any space on its host, a sandbox's write may fail halfway.
     let needs_space = step.operation != Operation::Turn(Action::Read);
@@ -181,6 +183,7 @@ fn dispatch(
         Operation::Build => images::build_image(world),
         Operation::RunDetached => life::run_detached(world),
         Operation::RestartTrainer => trainers::restart_trainer(world),
+        Operation::CrashCalls => model_calls::crash_calls(world),
         Operation::CreateSeries => life::create_series(world),
         Operation::KeepReady => lend(world, place, ready::keep_ready),
         Operation::ReturnInSeries => lend(world, place, ready::return_in_series),

@@ -2,6 +2,7 @@
 //! that arrive before a capture begins share it.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tidepool_basics::tasks;
@@ -15,11 +16,16 @@ use crate::key::generate_key;
 use crate::sandbox::order::{Boundary, PendingAnswer};
 use crate::turn::command::FinishedCommand;
 
+/// Init reports no shorter freeze.
+const NOTICED_FREEZE: Duration = Duration::from_secs(1);
+
 /// The checkpoints at the requests of one instance.
 #[derive(Default)]
 pub(super) struct RequestCheckpoints {
     /// The newest boundary, and the priority of its checkpoint.
     newest: Mutex<Option<(BoundaryId, Priority)>>,
+    /// The time at which a model first finished an answer since the newest boundary began.
+    answered_at: Mutex<Option<Instant>>,
     /// The error of the last checkpoint, if it was given up.
     failure: Mutex<Option<HostError>>,
 }
@@ -34,6 +40,7 @@ impl RequestCheckpoints {
         }
         let boundary = order.add_boundary_for(Occasion::Request);
         let pending = order.try_join(boundary.id);
+        *self.answered_at.lock() = None;
         *newest = Some((boundary.id, turn.priority.clone()));
         tasks::spawn(self.clone().take_checkpoint(turn.clone(), boundary));
         pending.expect("the boundary's capture had not begun")
@@ -44,6 +51,10 @@ impl RequestCheckpoints {
         if let Some((_, priority)) = &*self.newest.lock() {
             priority.set_waiting();
         }
+    }
+
+    pub(super) fn note_answer(&self) {
+        self.answered_at.lock().get_or_insert_with(Instant::now);
     }
 
     pub(super) fn find_failure(&self) -> Option<HostError> {
@@ -64,32 +75,41 @@ impl RequestCheckpoints {
             let description = format!("(request to {})", first.request.model);
             let mut request = FinishedCommand::new(generate_key("request"), description);
             request.priority = first.priority.clone();
-            commit_checkpoint(instance, request, passes_early)
+            self.commit_checkpoint(instance, request, passes_early)
         };
         let committed = instance.retry_commit(|| boundary.is_awaited(), commit);
         let failure = committed.await.err();
         *self.failure.lock() = failure;
     }
-}
 
-async fn commit_checkpoint(
-    instance: &AgentInstance,
-    mut request: FinishedCommand,
-    boundary: Option<&Boundary>,
-) -> Result<()> {
-    let (host, sandbox) = (&instance.host, &instance.sandbox);
-    let mut state = instance.lock_state().await?;
-    // A resumable agent needs only its files. Its first turn is committed under the resume key,
-    // which tells a repeated exec that the agent has begun.
-    if let Some(key) = sandbox.running_here(&mut state)?.jobs.find_resume_key() {
-        request.is_files_only = true;
-        if host.store.find_turn(sandbox.id, &key).await?.is_none() {
-            request.key = key;
+    async fn commit_checkpoint(
+        &self,
+        instance: &AgentInstance,
+        mut request: FinishedCommand,
+        boundary: Option<&Boundary>,
+    ) -> Result<()> {
+        let (host, sandbox) = (&instance.host, &instance.sandbox);
+        let mut state = instance.lock_state().await?;
+        // A resumable agent needs only its files. Its first turn is committed under the resume key,
+        // which tells a repeated exec that the agent has begun.
+        if let Some(key) = sandbox.running_here(&mut state)?.jobs.find_resume_key() {
+            request.is_files_only = true;
+            if host.store.find_turn(sandbox.id, &key).await?.is_none() {
+                request.key = key;
+            }
         }
+        let began_at = Instant::now();
+        let turn = sandbox.turns(host).end_turn(&mut state, request, boundary);
+        let stats = turn.await?.stats;
+        let frozen = Duration::from_micros(stats.frozen_us);
+        if frozen >= NOTICED_FREEZE {
+            // The agent would have waited for its model anyway, so that part is like a user's pause.
+            let thawed_at = began_at + Duration::from_micros(stats.captured_us);
+            let answered_at = self.answered_at.lock().unwrap_or(thawed_at);
+            let hidden = frozen.saturating_sub(thawed_at.saturating_duration_since(answered_at));
+            let running = sandbox.running_here(&mut state)?;
+            running.count_pause(hidden.as_millis() as u64).await;
+        }
+        Ok(())
     }
-    sandbox
-        .turns(host)
-        .end_turn(&mut state, request, boundary)
-        .await?;
-    Ok(())
 }

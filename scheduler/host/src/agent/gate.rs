@@ -19,12 +19,15 @@ use crate::agent::sockets::{STALL_TIME, wait_until_read};
 use crate::agent::turn::AgentTurn;
 use crate::error::HostError;
 use crate::metrics::AnswerOutcome;
+use crate::sandbox::call_watch::{Outcome, WatchedCall};
 use crate::sandbox::order::{ANSWER_TIME, PendingAnswer};
 use crate::sandbox::sleep::Work;
 use crate::store::journal::Claim;
 
 /// The gate of one answer. Commits run in their own tasks and survive a drop of the gate.
 pub(crate) struct Gate {
+    /// It ends before `pending`, which keeps captures waiting. `None` for an agent outside.
+    pub(super) call: Option<WatchedCall>,
     pub(super) pending: PendingAnswer,
     pub(super) entry: JournalEntry,
     pub(super) checkpoints: Arc<RequestCheckpoints>,
@@ -85,6 +88,12 @@ impl JournalEntry {
 }
 
 impl Gate {
+    fn set_outcome(&mut self, outcome: Outcome) {
+        if let Some(call) = &mut self.call {
+            call.outcome = outcome;
+        }
+    }
+
     /// Decides about an answer whose wait is over. After a `Fenced` commit the answer is withheld,
     /// because another copy may run by now.
     fn judge_release(&self, is_in_time: bool) -> Result<AnswerOutcome, ProxyError> {
@@ -107,6 +116,11 @@ impl Gate {
 }
 
 impl AnswerGate for Gate {
+    async fn wait_for_capture(&mut self) {
+        self.checkpoints.set_waiting();
+        self.pending.wait_for_capture().await;
+    }
+
     async fn wait_to_pass(&mut self) {
         self.entry.turn.priority.set_waiting();
         self.checkpoints.set_waiting();
@@ -114,7 +128,12 @@ impl AnswerGate for Gate {
     }
 
     fn mark_complete(&mut self) {
+        self.checkpoints.note_answer();
         self.pending.mark_complete();
+    }
+
+    fn mark_cut(&mut self) {
+        self.set_outcome(Outcome::Cut);
     }
 
     async fn release(&mut self, answer: Answer, complete_at: Instant) -> Result<(), ProxyError> {
@@ -139,7 +158,7 @@ impl AnswerGate for Gate {
         Ok(())
     }
 
-    async fn finish(self, written: impl Future<Output = ()> + Send) {
+    async fn finish(mut self, written: impl Future<Output = ()> + Send) {
         let instance = self.entry.turn.instance.handle.clone();
         let mark_stalled = || self.pending.set_stalled(true);
         let read = async {
@@ -155,6 +174,8 @@ impl AnswerGate for Gate {
         // An agent may never read its answer. It has it all the same, so nobody else gets it.
         let _ = timeout(ANSWER_TIME, read).await;
         self.pending.set_stalled(false);
+        self.set_outcome(Outcome::Answered);
+        self.call = None;
         // Before `pending` is dropped: the next checkpoint has to know that it has seen the answer.
         if let Some(claim) = self.entry.into_claim().await {
             claim.mark_seen();
@@ -163,7 +184,7 @@ impl AnswerGate for Gate {
 
     async fn abandon(self, answer: impl Future<Output = Option<(Answer, Instant)>> + Send) {
         let (mut entry, gone) = (self.entry, self.gone.token().clone());
-        drop((self.pending, self.gone));
+        drop((self.call, self.pending, self.gone, self._under_way));
         if entry.replayed.is_none() && entry.journaling.is_none() {
             let Some((answer, complete_at)) = answer.await else {
                 return;

@@ -5,8 +5,10 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use tidepool_model_proxy::{EndOfTurn, Peer, ProxyError, TurnKeeper, TurnRequest};
+use tidepool_model_proxy::{CallName, EndOfTurn, OpenCall, Origin, ProxyError};
+use tidepool_model_proxy::{TurnKeeper, TurnRequest};
 use tidepool_proto::ErrorKind;
+use tidepool_scheduler_core::awaited_calls::UNREAD;
 use tidepool_scheduler_core::engine::ModelLatencies;
 use tidepool_scheduler_core::journal::Asker;
 use tokio::sync::OwnedRwLockReadGuard;
@@ -21,6 +23,7 @@ use crate::clock::now_ms;
 use crate::context::HostContext;
 use crate::engine::Priority;
 use crate::error::{HostError, Result};
+use crate::sandbox::call_watch::CallWatch;
 use crate::sandbox::{Sandbox, shorten};
 use crate::store::journal::Journal;
 
@@ -33,6 +36,7 @@ pub(crate) struct Keeper {
     pub(super) sandbox: Weak<Sandbox>,
     pub(super) instance: Arc<dyn Instance>,
     pub(super) journal: Arc<Journal>,
+    pub(super) calls: Arc<CallWatch>,
     pub(super) latencies: Arc<Mutex<ModelLatencies>>,
     pub(super) checkpoints: Arc<RequestCheckpoints>,
 }
@@ -43,10 +47,11 @@ impl TurnKeeper for Keeper {
     async fn begin_boundary(
         &self,
         request: &TurnRequest,
-        peer: Option<Peer>,
+        origin: Origin,
     ) -> Result<EndOfTurn<Gate>, ProxyError> {
         let turn = self.build_turn(request)?;
         let (store, sandbox) = (&turn.instance.host.store, &turn.instance.sandbox);
+        let call = origin.peer.map(|_| self.calls.begin_call(request.name.0));
         let under_way = self.wait_for_planned_stop(sandbox).await?;
         if !self.journal.is_loaded() {
             // A restored agent may ask before its restore is complete.
@@ -54,20 +59,23 @@ impl TurnKeeper for Keeper {
             self.journal.load(store).await?;
         }
         let found = self.journal.find_answer(store, request).await?;
+        let is_in_checkpoint = call.as_ref().is_some_and(|call| call.is_in_checkpoint);
         let pending = match found.as_ref().map(|found| found.asker) {
             // It needs no checkpoint: an agent restored from the last one asks again.
             Some(Asker::EarlierCopy) => sandbox.order().add_replay(),
+            None if origin.has_earlier_call && is_in_checkpoint => sandbox.order().add_replay(),
             Some(Asker::ThisCopy) | None => self.checkpoints.join(&turn),
         };
         let (claim, journaled) = found.map(|found| (found.claim, found.answer)).unzip();
         let gate = Gate {
             _work: sandbox.sleep.begin_work(),
+            call,
             _under_way: under_way,
             pending,
             entry: JournalEntry::new(turn, claim),
             checkpoints: self.checkpoints.clone(),
             latencies: self.latencies.clone(),
-            peer,
+            peer: origin.peer,
             gone: CancellationToken::new().drop_guard(),
         };
         Ok(EndOfTurn { gate, journaled })
@@ -79,6 +87,14 @@ impl TurnKeeper for Keeper {
                 .upgrade()
                 .map(|sandbox| sandbox.sleep.begin_work()),
         )
+    }
+
+    fn begin_call(&self, name: Option<CallName>) -> OpenCall {
+        Box::new(self.calls.begin_call(name.map_or(UNREAD, |name| name.0)))
+    }
+
+    fn note_waiting_connection(&self) {
+        self.calls.note_waiting_connection();
     }
 
     fn count_unrecognized(&self, path: &str) {

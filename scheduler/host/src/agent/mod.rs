@@ -19,6 +19,7 @@ use futures::future::OptionFuture;
 use tidepool_basics::tasks;
 use tidepool_e2b::is_gateway_record;
 use tidepool_model_proxy::{ModelProxy, ProxyLimits, ProxySettings};
+use tidepool_runtime::ListenerPlace;
 use tidepool_scheduler_core::agents::{AgentProfile, PROXY_PORT};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -26,8 +27,10 @@ use crate::agent::grants::build_use_check;
 use crate::agent::keeper::Keeper;
 use crate::backend::instance::Instance;
 use crate::context::HostContext;
+use crate::egress::Past;
 use crate::error::Result;
 use crate::sandbox::Sandbox;
+use crate::sandbox::call_watch::CallWatch;
 use crate::sandbox::members::find_member;
 use crate::sandbox::proxy::RunningProxy;
 use crate::store::journal::Journal;
@@ -38,6 +41,7 @@ impl RunningProxy {
         host: &Arc<HostContext>,
         sandbox: &Arc<Sandbox>,
         instance: &Arc<dyn Instance>,
+        past: Past<'_>,
     ) -> Result<Option<Self>> {
         let record = &sandbox.record;
         if record.agent.is_none() && record.model_at.is_empty() {
@@ -60,13 +64,21 @@ impl RunningProxy {
                 idle_time: *host.config.models.model_idle_limit,
                 ..ProxyLimits::default()
             },
+            calls: sandbox.sent_calls.clone(),
         };
+        let of_checkpoint = match past.checkpoint.filter(|own| own.processes.is_some()) {
+            _ if past.is_adopted => None,
+            Some(restored) => Some(host.store.open_notes(restored)?.calls),
+            None => Some(Vec::new()),
+        };
+        let calls = CallWatch::start(&sandbox.dir, of_checkpoint)?;
         let journal = Arc::new(Journal::new(sandbox.id));
         let keeper = Keeper {
             host: Arc::downgrade(host),
             sandbox: Arc::downgrade(sandbox),
             instance: instance.clone(),
             journal: journal.clone(),
+            calls: calls.clone(),
             latencies: Arc::default(),
             checkpoints: Arc::default(),
         };
@@ -76,7 +88,11 @@ impl RunningProxy {
         let listening = record.agent.as_ref().map(|_| inside.listen(PROXY_PORT));
         let serving = match OptionFuture::from(listening).await {
             None => None,
-            Some(Ok(listener)) => Some(tasks::spawn(proxy.clone().serve(listener))),
+            Some(Ok(listener)) => {
+                let place = ListenerPlace::of(&listener);
+                calls.let_connections_wait(place, past.is_adopted).await;
+                Some(tasks::spawn(proxy.clone().serve(listener)))
+            }
             // A process took the port while no daemon ran. That is no reason to end its sandbox.
             Some(Err(e)) => {
                 let sandbox = &sandbox.record.name;
@@ -86,6 +102,8 @@ impl RunningProxy {
         };
         Ok(Some(Self {
             interceptor: proxy.clone(),
+            calls,
+            _instance: proxy.guard_instance(),
             proxy: Arc::new(move |request| {
                 let proxy = proxy.clone();
                 Box::pin(async move { proxy.answer(request).await })

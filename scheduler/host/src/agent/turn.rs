@@ -36,6 +36,9 @@ impl AgentTurn {
         stored: Option<Claim>,
         gone: CancellationToken,
     ) -> Result<Claim> {
+        if !answer.fits_journal() {
+            return Err(HostError::failed("its answer is too large for the journal"));
+        }
         if let Some(stored) = stored {
             let _state = self.instance.lock_state().await?;
             if stored.survives_restore() {

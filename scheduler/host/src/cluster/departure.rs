@@ -14,16 +14,16 @@ use tidepool_proto::hosts::{Assignment, MAX_REASON};
 use tidepool_proto::{ErrorKind, SandboxId};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tidepool_scheduler_core::turn::Occasion;
-use tokio::sync::RwLockWriteGuard;
 
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::membership::Membership;
+use crate::operations::call_gaps::{CallGap, GapSearch};
 use crate::operations::checkpoint::take_checkpoint;
 use crate::operations::give_up::{
-    Processes, finish_model_requests, note_cut_requests, note_lost_changes, note_lost_processes,
-    note_trouble, rescue_files, save_instance,
+    Processes, cut_calls, note_lost_changes, note_lost_processes, note_trouble, rescue_files,
+    save_in_gap, save_instance,
 };
 use crate::sandbox::order::Boundary;
 use crate::sandbox::{Sandbox, TurnState, shorten};
@@ -66,6 +66,8 @@ enum Attempt {
     Settled,
     /// It has to leave, but its last turn has failed.
     Blocked(HostError),
+    /// It runs on, so that its agent gets the answer to a call that has just begun.
+    Yielded,
 }
 
 /// A sandbox that is to leave this host.
@@ -87,8 +89,14 @@ impl Departure<'_> {
             return Ok(());
         };
         self.copy_ahead(&sandbox).await;
-        let mut wait = RETRY;
-        while let Attempt::Blocked(e) = self.try_move(&sandbox).await? {
+        let (mut wait, mut search) = (RETRY, GapSearch::default());
+        loop {
+            let e = match self.try_move(&sandbox, &mut search).await? {
+                Attempt::Settled => break,
+                Attempt::Yielded => continue,
+                Attempt::Blocked(e) => e,
+            };
+            search = GapSearch::default();
             if wait == RETRY {
                 let what = "stays on its draining host until it can be checkpointed";
                 note_trouble(host, &sandbox, "sandbox.blocked", what, &e.message);
@@ -113,17 +121,19 @@ impl Departure<'_> {
         true
     }
 
-    async fn try_move(&self, sandbox: &Sandbox) -> Result<Attempt> {
+    async fn try_move(&self, sandbox: &Sandbox, search: &mut GapSearch) -> Result<Attempt> {
         let (host, reason) = (self.host, &self.assignment.reason);
         let prepared = self.prepare_new_holder(Prefetch::FILES).await;
-        let (_calm, mut state) = loop {
-            let calm = self.wait_for_calm(sandbox).await;
+        let (calm, mut state) = loop {
+            let calm = self.wait_for_calm(sandbox, search).await;
             let state = sandbox.lock_turn_state().await;
             // An SFTP session may have started its server again since the calm began.
             if calm.is_none() || !sandbox.running_commands().has_started_obstacle() {
                 break (calm, state);
             }
         };
+        let (_boundary, gap) = calm.unzip();
+        let gap = gap.unwrap_or_default();
         let reason_to_stay = match prepared {
             Err(e) => Some(format!("it cannot move: {}", e.message)),
             Ok(()) if self.is_ours_again().await => Some("moved back".to_owned()),
@@ -135,9 +145,18 @@ impl Departure<'_> {
             return Ok(Attempt::Settled);
         }
         if sandbox.running_here(&mut state).is_ok()
-            && let Err(e) =
-                save_instance(host, sandbox, &mut state, "checkpoint", Processes::Required).await
+            && let Err(e) = save_in_gap(
+                host,
+                sandbox,
+                &mut state,
+                ("checkpoint", Processes::Required),
+                &gap,
+            )
+            .await
         {
+            if e.is_for_begun_call() {
+                return Ok(Attempt::Yielded);
+            }
             let why = format!("cannot be checkpointed: {}", e.message);
             if self.take_back(sandbox, &mut state, &why).await {
                 return Ok(Attempt::Settled);
@@ -152,7 +171,7 @@ impl Departure<'_> {
                 note_lost_changes(host, sandbox, state.turn, &e.message);
             }
         }
-        note_cut_requests(host, sandbox);
+        cut_calls(host, sandbox);
         host.ready
             .discard_all_of(sandbox.id, "the sandbox has moved");
         // The new host fetches the last checkpoint while the processes end here, and need not wait
@@ -241,7 +260,8 @@ impl Departure<'_> {
     async fn wait_for_calm<'s>(
         &self,
         sandbox: &'s Sandbox,
-    ) -> Option<(Boundary, Option<RwLockWriteGuard<'s, ()>>)> {
+        search: &mut GapSearch,
+    ) -> Option<(Boundary, CallGap<'s>)> {
         let calm = async {
             let commands = sandbox.running_commands();
             let ended = tokio::time::timeout(SILENT_WAIT, commands.wait_for_interactive()).await;
@@ -251,10 +271,10 @@ impl Departure<'_> {
                 note_trouble(self.host, sandbox, "sandbox.blocked", &what, why);
             }
             commands.wait_for_interactive().await;
-            let no_requests = finish_model_requests(sandbox).await;
+            let gap = search.wait_for_gap(sandbox).await;
             let boundary = sandbox.order().add_boundary();
             boundary.begin_capture().await;
-            (boundary, no_requests)
+            (boundary, gap)
         };
         tokio::select! {
             biased;

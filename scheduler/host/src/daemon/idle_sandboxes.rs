@@ -10,6 +10,7 @@ use tidepool_scheduler_core::idleness::{Counters, is_idle};
 
 use crate::events::NewEvent;
 use crate::host::Host;
+use crate::operations::call_gaps::CallGap;
 use crate::operations::sleep::{SleepCause, fall_asleep};
 use crate::sandbox::Sandbox;
 
@@ -76,7 +77,10 @@ async fn follow_lull(
         return Some(next);
     };
     let name = &sandbox.record.name;
-    match fall_asleep(host, sandbox, unused, SleepCause::IdleSince(lull.since)).await {
+    let cause = SleepCause::IdleSince(lull.since);
+    let slept = fall_asleep(host, sandbox, (&unused, &CallGap::default()), cause).await;
+    drop(unused);
+    match slept {
         Ok(true) => {}
         Ok(false) => return None,
         Err(error) => {

@@ -24,6 +24,7 @@ mod upkeep;
 mod waiting;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tidepool_proto::ErrorKind;
@@ -41,6 +42,7 @@ use crate::error::{HostError, Result, chain};
 use crate::host::Host;
 use crate::host::listing::list_everywhere;
 use crate::kubernetes::KubernetesNode;
+use crate::operations::call_gaps::finish_calls_before_restart;
 use crate::operations::reboot;
 
 /// How long the shutdown waits for the turns of all sandboxes together.
@@ -83,6 +85,7 @@ impl Daemon {
             let _ = tokio::time::timeout(SHUTDOWN_WAIT, self.host.ready.close().wait()).await;
             self.host.disks.replaced.discard_all();
         } else {
+            finish_calls_before_restart(&self.host).await;
             succession::announce_restart(&self.host).await;
         }
         let deadline = tokio::time::Instant::now() + SHUTDOWN_WAIT;
@@ -98,6 +101,7 @@ impl Daemon {
             node.shutdown().await;
         }
         self.host.backends.close().await;
+        self.host.has_ended.store(true, Ordering::Relaxed);
     }
 
     /// Returns the hosts of the cluster, for an operator's request. Fails if this host is alone.

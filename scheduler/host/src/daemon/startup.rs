@@ -284,6 +284,7 @@ impl Foundation {
             events: EventLog::start(self.store.clone(), self.config.choose_host_name()),
             compat: machinery.compat,
             comebacks: Comebacks::open(self.state.root().join("comebacks"))?,
+            has_ended: false.into(),
             images: machinery.images,
             models,
             teams: self.teams,

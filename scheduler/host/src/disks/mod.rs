@@ -2,6 +2,7 @@
 //! from [`Disks`]. See `docs/design/46-sandbox-disks.md`.
 
 pub(crate) mod computed;
+pub(crate) mod daemon_note;
 pub(crate) mod detached_mount;
 pub(crate) mod failures;
 pub mod free_space;

@@ -9,12 +9,13 @@ use async_trait::async_trait;
 use tidepool_egress::{Entry, Keeper, LedgerMark, Reach, Secret};
 use tidepool_proto::api::egress::WriteInfo;
 use tidepool_proto::{Epoch, SandboxId};
-use tidepool_runtime::Router;
+use tidepool_runtime::{HostReach, Router};
 use tokio::net::TcpStream;
 
 use crate::backend::instance::Instance;
 use crate::clock::now_ms;
 use crate::context::HostContext;
+use crate::egress::open_connections::OpenConnections;
 use crate::events::NewEvent;
 use crate::sandbox::Sandbox;
 
@@ -26,6 +27,7 @@ pub(super) struct InstanceKeeper {
     pub(super) sandbox: Arc<Sandbox>,
     pub(super) instance: Arc<dyn Instance>,
     pub(super) router: Arc<Router>,
+    pub(super) connections: Arc<OpenConnections>,
     pub(super) epoch: Arc<AtomicU64>,
 }
 
@@ -41,14 +43,18 @@ impl Keeper for InstanceKeeper {
         self.router.accept().await
     }
 
-    async fn connect(&self, to: SocketAddrV4, reach: Reach) -> io::Result<TcpStream> {
-        match self.router.connect(to).await {
-            Err(e) if e.kind() == io::ErrorKind::PermissionDenied && reach > Reach::Public => {
-                let may_be_host = reach == Reach::Host;
-                self.router.connect_from_host(to, may_be_host).await
-            }
-            connected => connected,
-        }
+    async fn connect(&self, to: SocketAddrV4, reach: Option<Reach>) -> io::Result<TcpStream> {
+        let reach = match reach {
+            None => return self.router.connect(to).await,
+            Some(Reach::Public) => HostReach::AsSandbox,
+            Some(Reach::Private) => HostReach::Private,
+            Some(Reach::Host) => HostReach::Host,
+        };
+        self.router.connect_from_host(to, reach).await
+    }
+
+    fn note_connection(&self, to: SocketAddrV4) -> Box<dyn Send + Sync> {
+        Box::new(self.connections.add(to))
     }
 
     async fn count_unread_bytes(&self, server_port: u16, client_port: u16) -> u64 {

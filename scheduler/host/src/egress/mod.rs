@@ -3,6 +3,7 @@
 
 mod keeper;
 pub(crate) mod model_servers;
+mod open_connections;
 pub(crate) mod trust;
 
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::keeper::InstanceKeeper;
 use self::model_servers::open_model_servers;
+use self::open_connections::OpenConnections;
 use crate::backend::instance::Instance;
 use crate::context::HostContext;
 use crate::error::{Context, HostError, Result};
@@ -57,6 +59,10 @@ impl RunningEgress {
                 "the sandbox has rules, but no router that applies them",
             ));
         };
+        if let Some(models) = models.filter(|_| !record.model_at.is_empty()) {
+            let listener = router.find_listener();
+            (models.calls.let_connections_wait(listener, past.is_adopted)).await;
+        }
         let notes = past.checkpoint.map(|manifest| store.open_notes(manifest));
         let notes = notes.transpose()?.unwrap_or_default();
         let start = Start {
@@ -73,6 +79,7 @@ impl RunningEgress {
                 sandbox: sandbox.clone(),
                 instance: instance.clone(),
                 router: router.clone(),
+                connections: OpenConnections::start(host, sandbox)?,
                 epoch: shared_epoch.clone(),
             }),
             rules: Rules::parse(&egress.policy).map_err(HostError::invalid)?,

@@ -322,7 +322,7 @@ impl Launcher {
         // Those reports are about an earlier instance.
         *sandbox.reported.lock() = Default::default();
         let keys = &self.context.store.used_keys;
-        let proxy = RunningProxy::start(&self.context, sandbox, &instance).await?;
+        let proxy = RunningProxy::start(&self.context, sandbox, &instance, past).await?;
         let parts = (&local, proxy.as_ref());
         let egress = RunningEgress::start(&self.context, sandbox, &instance, parts, past).await?;
         Ok(RunningSandbox {

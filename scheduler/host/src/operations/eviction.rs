@@ -19,9 +19,9 @@ use crate::host::Host;
 use crate::host::placement::is_idle;
 use crate::key::generate_key;
 use crate::membership::Membership;
+use crate::operations::call_gaps::{CallGap, GapSearch};
 use crate::operations::give_up::{
-    Processes, finish_model_requests, keep_instance, note_cut_requests, note_trouble,
-    save_instance, thaw_instance,
+    Processes, cut_calls, keep_instance, note_trouble, save_instance, thaw_instance,
 };
 use crate::operations::sleep::{SleepCause, fall_asleep};
 use crate::sandbox::{Sandbox, TurnState};
@@ -76,16 +76,22 @@ pub(crate) async fn evict_sandbox(host: Arc<Host>, sandbox: Arc<Sandbox>) -> boo
 async fn put_to_sleep(host: &Host, sandbox: &Sandbox) -> Result<()> {
     let unused = sandbox.sleep.lock_if_unused();
     let unused = unused.ok_or_else(|| HostError::conflict("a request uses it"))?;
-    fall_asleep(host, sandbox, unused, SleepCause::Pressure)
-        .await
-        .map(drop)
+    fall_asleep(
+        host,
+        sandbox,
+        (&unused, &CallGap::default()),
+        SleepCause::Pressure,
+    )
+    .await
+    .map(drop)
 }
 
 async fn save_and_park(host: &Host, membership: &Membership, sandbox: &Sandbox) -> Result<()> {
-    let _no_requests = tokio::select! {
+    let mut search = GapSearch::default();
+    let _gap = tokio::select! {
         biased;
-        no_requests = finish_model_requests(sandbox) => no_requests,
-        _ = tokio::time::timeout(MODEL_TIME, wait_for_danger(host)) => None,
+        gap = search.wait_for_gap(sandbox) => gap,
+        _ = tokio::time::timeout(MODEL_TIME, wait_for_danger(host)) => CallGap::default(),
     };
     let mut state = sandbox.begin_turn().await;
     sandbox.running_here(&mut state)?;
@@ -95,7 +101,7 @@ async fn save_and_park(host: &Host, membership: &Membership, sandbox: &Sandbox) 
         let text = format!("it would lose its processes: {why}");
         return Err(HostError::conflict(text));
     }
-    note_cut_requests(host, sandbox);
+    cut_calls(host, sandbox);
     park_sandbox(host, membership, sandbox, &mut state).await
 }
 

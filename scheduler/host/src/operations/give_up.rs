@@ -8,14 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidepool_basics::tasks;
-use tidepool_egress::PATIENCE;
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::api::events::INTERRUPTED;
 use tidepool_proto::mask::Disturbance;
 use tidepool_proto::turn::Verdict;
 use tidepool_proto::{CheckpointId, TurnNo};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
-use tokio::sync::RwLockWriteGuard;
 
 use crate::backend::instance::Instance;
 use crate::context::HostContext;
@@ -23,6 +21,7 @@ use crate::error::{HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
 use crate::key::generate_key;
+use crate::operations::call_gaps::CallGap;
 use crate::operations::verification::{reveal_damage, verify_checkpoint};
 use crate::progress::Reporter;
 use crate::sandbox::{Sandbox, TurnState};
@@ -42,21 +41,18 @@ pub(crate) enum Processes {
     Dropped,
 }
 
-/// Waits until the sandbox's agent has read the responses of its model, and holds new requests back
-/// until the result is dropped. It comes before the turn, since a response needs the turn's lock.
-pub(crate) async fn finish_model_requests(sandbox: &Sandbox) -> Option<RwLockWriteGuard<'_, ()>> {
-    if sandbox.state() != SandboxState::Running {
-        return None;
-    }
-    let finished = tokio::time::timeout(PATIENCE, sandbox.model_requests.write()).await;
-    finished.ok()
-}
-
-/// Records an event if the agent of an instance that is about to end still waits for its model.
-pub(crate) fn note_cut_requests(host: &Host, sandbox: &Sandbox) {
+/// Cancels the calls of an instance that is about to leave this host. Records an event if its agent
+/// still waits for its model.
+pub(crate) fn cut_calls(host: &Host, sandbox: &Sandbox) {
+    sandbox.sent_calls.dismiss();
     // Each request under way shares the lock. After a wait that has ended, the caller has it alone.
     let requests = &sandbox.model_requests;
-    if requests.try_write().is_err() && requests.try_read().is_ok() {
+    let is_under_way = requests.try_write().is_err() && requests.try_read().is_ok();
+    if is_under_way
+        || sandbox
+            .call_watch()
+            .is_some_and(|calls| calls.has_open_call())
+    {
         let what = "leaves its host while its agent waits for a model";
         let why = "the response is lost, and the agent has to send its request again";
         note_trouble(host, sandbox, INTERRUPTED, what, why);
@@ -90,6 +86,27 @@ pub(crate) async fn save_instance(
     occasion: &str,
     processes: Processes,
 ) -> Result<()> {
+    save_in_gap(
+        host,
+        sandbox,
+        state,
+        (occasion, processes),
+        &CallGap::default(),
+    )
+    .await
+}
+
+/// As [`save_instance`].
+///
+/// # Errors
+/// After [`HostError::is_for_begun_call`], the caller drops `gap` and waits for the next gap.
+pub(crate) async fn save_in_gap(
+    host: &Host,
+    sandbox: &Sandbox,
+    state: &mut TurnState,
+    (occasion, processes): (&str, Processes),
+    gap: &CallGap<'_>,
+) -> Result<()> {
     sandbox.turns(host).announce_pause(state).await?;
     sandbox.log(host).save(state).await;
     let is_pause_saved = sandbox.running_here(state)?.local.is_pause_saved;
@@ -112,6 +129,7 @@ pub(crate) async fn save_instance(
     let turn = FinishedCommand {
         is_whole: true,
         is_last: true,
+        yields_to_call: gap.yields_to_call() && processes != Processes::Dropped,
         must_commit: processes == Processes::IfPossible,
         drops_memory: processes == Processes::Dropped,
         ..FinishedCommand::new(key, format!("({occasion})"))

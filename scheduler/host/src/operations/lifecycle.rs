@@ -8,9 +8,8 @@ use tidepool_scheduler_core::life_cycle::LifeEvent;
 use crate::clock::now_ms;
 use crate::error::{Context, Result};
 use crate::host::Host;
-use crate::operations::give_up::{
-    Processes, finish_model_requests, note_cut_requests, save_instance,
-};
+use crate::operations::call_gaps::{CallGap, GapSearch};
+use crate::operations::give_up::{Processes, cut_calls, save_in_gap};
 use crate::operations::quotas::QuotaShare;
 use crate::operations::volume_writers::{
     commit_last_changes, fence_others, release_volumes, save_volumes,
@@ -25,14 +24,20 @@ const REMOVAL_TIME: Duration = Duration::from_secs(10);
 /// Checkpoints a sandbox and ends it. No host starts it again until it is restored.
 pub(crate) async fn stop_sandbox(host: &Host, which: &str, files_only: bool) -> Result<()> {
     let sandbox = host.sandboxes.find(which)?;
-    let _no_requests = finish_model_requests(&sandbox).await;
-    let mut state = sandbox.begin_turn().await;
     let processes = if files_only {
         Processes::Dropped
     } else {
         Processes::Required
     };
-    save_and_stop(host, &sandbox, &mut state, processes).await
+    let mut search = GapSearch::default();
+    loop {
+        let gap = search.wait_for_gap(&sandbox).await;
+        let mut state = sandbox.begin_turn().await;
+        match save_and_stop(host, &sandbox, &mut state, processes, &gap).await {
+            Err(e) if e.is_for_begun_call() => {}
+            stopped => return stopped,
+        }
+    }
 }
 
 /// Stops a sandbox if it has been paused for `limit`. Returns whether it did.
@@ -51,7 +56,14 @@ pub(crate) async fn stop_if_paused_for(
     if !local.paused || Duration::from_millis(now_ms().saturating_sub(local.paused_ms)) < limit {
         return Ok(false);
     }
-    save_and_stop(host, sandbox, &mut state, Processes::Required).await?;
+    save_and_stop(
+        host,
+        sandbox,
+        &mut state,
+        Processes::Required,
+        &CallGap::default(),
+    )
+    .await?;
     Ok(true)
 }
 
@@ -60,15 +72,16 @@ async fn save_and_stop(
     sandbox: &Sandbox,
     state: &mut TurnState,
     processes: Processes,
+    gap: &CallGap<'_>,
 ) -> Result<()> {
     if sandbox.running_here(state).is_ok() {
         let occasion = match processes {
             Processes::Dropped => "stop without memory",
             _ => "checkpoint",
         };
-        let saved = save_instance(host, sandbox, state, occasion, processes).await;
+        let saved = save_in_gap(host, sandbox, state, (occasion, processes), gap).await;
         saved.context(format!("{} is not stopped", sandbox.record.name))?;
-        note_cut_requests(host, sandbox);
+        cut_calls(host, sandbox);
     }
     host.comebacks.remove(sandbox.id);
     end_until_restored(host, sandbox, state).await
@@ -80,6 +93,7 @@ async fn end_until_restored(host: &Host, sandbox: &Sandbox, state: &mut TurnStat
         sandbox.in_store(&host.store).end_sleep(state.epoch).await?;
     }
     sandbox.note(LifeEvent::BeginStop(state.epoch));
+    sandbox.sent_calls.dismiss();
     let was_paused = state.running.as_ref().is_some_and(|r| r.local.paused);
     host.launcher.tear_down(sandbox, state).await?;
     remove_ready_instances(host, sandbox).await;
@@ -185,6 +199,7 @@ pub(crate) async fn delete_sandbox(
     state: &mut TurnState,
 ) -> Result<()> {
     sandbox.note(LifeEvent::BeginStop(state.epoch));
+    sandbox.sent_calls.dismiss();
     host.launcher.tear_down(sandbox, state).await?;
     remove_ready_instances(host, sandbox).await;
     QuotaShare::of(host, sandbox).release().await;

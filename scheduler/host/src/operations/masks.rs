@@ -30,6 +30,7 @@ pub(crate) async fn complete_mask(host: &Host, info: &mut SandboxInfo) -> Result
 
 /// Looks for incidents since the last turn, unless a turn is under way.
 pub(crate) async fn refresh_mask(host: &Host, sandbox: &Sandbox) {
+    sandbox.wait_for_repeated_calls().await;
     if let Some(mut state) = sandbox.try_lock_turn_state() {
         // After a failure, the next turn finds the incidents.
         let _ = tokio::time::timeout(INIT_TIME, sandbox.collect_incidents(host, &mut state)).await;

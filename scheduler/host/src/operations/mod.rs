@@ -4,6 +4,7 @@
 pub(crate) mod annotations;
 mod attach;
 pub(crate) mod background;
+pub(crate) mod call_gaps;
 pub(crate) mod changes;
 pub(crate) mod checkpoint;
 pub(crate) mod commands;

@@ -57,6 +57,10 @@ pub(crate) async fn resume_sandbox(host: &Host, which: &str) -> Result<SandboxIn
     let paused_ms = running.local.paused.then_some(running.local.paused_ms);
     set_frozen(host, &sandbox, running, false).await?;
     if let Some(since_ms) = paused_ms {
+        running
+            .proxy
+            .iter()
+            .for_each(|own| own.calls.restart_waits());
         running.count_pause(now_ms().saturating_sub(since_ms)).await;
     }
     if running.are_jobs_unlisted

@@ -19,8 +19,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::fallback::{plan_retry, revive_or_keep_files};
 use crate::operations::give_up::{
-    Processes, note_cut_requests, note_lost_changes, note_lost_processes, rescue_files,
-    save_instance,
+    Processes, cut_calls, note_lost_changes, note_lost_processes, rescue_files, save_instance,
 };
 use crate::operations::restore::incidents::Occasion;
 use crate::sandbox::record::LocalRecord;
@@ -56,7 +55,7 @@ async fn end_sandbox(host: &Host, sandbox: &Sandbox) -> Result<()> {
         if let Ok(running) = sandbox.running_here(&mut state) {
             note_comeback(host, &running.local)?;
             commit_last_state(host, sandbox, &mut state).await;
-            note_cut_requests(host, sandbox);
+            cut_calls(host, sandbox);
         }
         host.launcher.tear_down(sandbox, &mut state).await
     });

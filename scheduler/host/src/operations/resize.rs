@@ -9,8 +9,9 @@ use tidepool_proto::api::{ResizeSandbox, SandboxLimits};
 use crate::backend::abilities::Ability;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
+use crate::operations::call_gaps::{CallGap, GapSearch};
 use crate::operations::deaths::handle_death;
-use crate::operations::give_up::{Processes, finish_model_requests, keep_instance, save_instance};
+use crate::operations::give_up::{Processes, keep_instance, save_in_gap};
 use crate::operations::quotas::QuotaShare;
 use crate::operations::restore::Restore;
 use crate::operations::restore::incidents::Occasion;
@@ -181,13 +182,19 @@ pub(crate) async fn grow_disk(host: &Host, sandbox: &Arc<Sandbox>) -> Result<()>
         return Ok(());
     }
     sandbox.wait_for_deferred_checkpoint().await;
-    let _no_requests = finish_model_requests(sandbox).await;
-    let mut state = sandbox.begin_turn().await;
-    let disk_bytes = sandbox.running_here(&mut state)?.local.spec.disk_bytes;
-    if !is_due() {
-        return Ok(());
-    }
-    let replaced = replace_disk(host, sandbox, &mut state).await;
+    let mut search = GapSearch::default();
+    let (state, disk_bytes, replaced) = loop {
+        let gap = search.wait_for_gap(sandbox).await;
+        let mut state = sandbox.begin_turn().await;
+        let disk_bytes = sandbox.running_here(&mut state)?.local.spec.disk_bytes;
+        if !is_due() {
+            return Ok(());
+        }
+        let replaced = replace_disk(host, sandbox, &mut state, gap).await;
+        if !replaced.as_ref().is_err_and(HostError::is_for_begun_call) {
+            break (state, disk_bytes, replaced);
+        }
+    };
     if replaced.is_err() {
         let limits = SandboxLimits {
             disk_bytes,
@@ -203,11 +210,16 @@ pub(crate) async fn grow_disk(host: &Host, sandbox: &Arc<Sandbox>) -> Result<()>
     ))
 }
 
-async fn replace_disk(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnState) -> Result<()> {
+async fn replace_disk(
+    host: &Host,
+    sandbox: &Arc<Sandbox>,
+    state: &mut TurnState,
+    gap: CallGap<'_>,
+) -> Result<()> {
     check_no_input(sandbox)?;
     let from = state.epoch;
     sandbox.joined_epochs.join(from, from);
-    save_instance(host, sandbox, state, "resize", Processes::Required).await?;
+    save_in_gap(host, sandbox, state, ("resize", Processes::Required), &gap).await?;
     if let Some(why) = sandbox.info().lacks_processes {
         keep_instance(host, sandbox, state).await;
         let text = format!("a restore would lose its processes: {why}");

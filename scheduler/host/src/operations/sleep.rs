@@ -14,9 +14,8 @@ use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
-use crate::operations::give_up::{
-    Processes, finish_model_requests, keep_instance, note_cut_requests, save_instance,
-};
+use crate::operations::call_gaps::{CallGap, GapSearch};
+use crate::operations::give_up::{Processes, cut_calls, keep_instance, save_in_gap};
 use crate::operations::quotas::QuotaShare;
 use crate::operations::restore::Restore;
 use crate::progress::Reporter;
@@ -52,8 +51,14 @@ pub(crate) async fn sleep_now(host: &Host, sandbox: &Sandbox) -> Result<bool> {
     if sandbox.is_asleep() {
         return Ok(false);
     }
-    let _no_requests = finish_model_requests(sandbox).await;
-    fall_asleep(host, sandbox, unused, SleepCause::Request).await
+    let mut search = GapSearch::default();
+    loop {
+        let gap = search.wait_for_gap(sandbox).await;
+        match fall_asleep(host, sandbox, (&unused, &gap), SleepCause::Request).await {
+            Err(e) if e.is_for_begun_call() => {}
+            slept => return slept,
+        }
+    }
 }
 
 /// Saves a sandbox and ends it until its next request. It runs on if that would lose anything.
@@ -61,20 +66,27 @@ pub(crate) async fn sleep_now(host: &Host, sandbox: &Sandbox) -> Result<bool> {
 pub(crate) async fn fall_asleep(
     host: &Host,
     sandbox: &Sandbox,
-    _unused: Unused<'_>,
+    (_unused, gap): (&Unused<'_>, &CallGap<'_>),
     cause: SleepCause,
 ) -> Result<bool> {
     sandbox.wait_for_deferred_checkpoint().await;
     let mut state = sandbox.begin_turn().await;
     sandbox.active_here(&mut state)?;
-    let saved = save_instance(host, sandbox, &mut state, "checkpoint", Processes::Required).await;
+    let saved = save_in_gap(
+        host,
+        sandbox,
+        &mut state,
+        ("checkpoint", Processes::Required),
+        gap,
+    )
+    .await;
     saved.context(format!("{} cannot sleep", sandbox.record.name))?;
     let marked = mark_asleep(host, sandbox, state.epoch, cause).await;
     if !matches!(marked, Ok(true)) {
         keep_instance(host, sandbox, &mut state).await;
         return marked;
     }
-    note_cut_requests(host, sandbox);
+    cut_calls(host, sandbox);
     host.comebacks.remove(sandbox.id);
     host.launcher.tear_down(sandbox, &mut state).await?;
     QuotaShare::of(host, sandbox).release().await;

@@ -9,7 +9,7 @@ use tidepool_proto::api::volumes::VolumeAccess;
 
 use crate::error::{Context, Result};
 use crate::host::Host;
-use crate::operations::give_up::{Processes, finish_model_requests, save_instance};
+use crate::operations::give_up::{Processes, save_instance};
 use crate::sandbox::guard::TurnGuard;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::volumes::Volumes;
@@ -17,7 +17,6 @@ use crate::volumes::Volumes;
 /// Commits the changes since the last turn of a writer that is about to be removed, and leaves it
 /// frozen. A failure must not keep a sandbox from its removal.
 pub(super) async fn commit_last_changes<'a>(host: &Host, sandbox: &'a Sandbox) -> TurnGuard<'a> {
-    let _no_requests = finish_model_requests(sandbox).await;
     let mut state = sandbox.begin_turn().await;
     if sandbox.running_here(&mut state).is_ok()
         && let Err(e) =

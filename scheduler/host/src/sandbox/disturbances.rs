@@ -55,7 +55,7 @@ impl Sandbox {
         self.note_reported(host, state);
     }
 
-    /// Notes the shortages and the long freezes that have hit the sandbox.
+    /// Notes the shortages, the cut calls and the long freezes that have hit the sandbox.
     ///
     /// # Errors
     /// The host has lost its lease, and so cannot ask the frozen init.
@@ -65,6 +65,12 @@ impl Sandbox {
         state: &mut TurnState,
     ) -> Result<()> {
         self.collect_shortages(host, state).await;
+        let calls = self
+            .call_watch()
+            .filter(|_| self.state() == SandboxState::Running);
+        if let Some(cut) = calls.and_then(|calls| calls.take_incident()) {
+            self.note_incident(host, state, cut);
+        }
         let had_programs = state.stale
             || state.has_process_image()
             || self.notices.lock().lacks_processes.is_some();

@@ -4,6 +4,7 @@
 //! `turn_state` is locked from a capture to the commit of its turn, and while a command starts: no
 //! command begins within a capture. Readers use the snapshot in `public` meanwhile.
 
+pub(crate) mod call_watch;
 pub(crate) mod commands;
 pub(crate) mod copy;
 pub(crate) mod deaths;
@@ -38,6 +39,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 pub(crate) use tidepool_basics::text::shorten;
 use tidepool_egress::{EgressProxy, Ledger};
+use tidepool_model_proxy::{Interceptor, SentCalls};
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::teams::strip_team;
@@ -58,6 +60,7 @@ use crate::context::HostContext;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{HostError, Result};
 use crate::metrics::SandboxMetrics;
+use crate::sandbox::call_watch::CallWatch;
 use crate::sandbox::commands::RunningCommands;
 use crate::sandbox::copy::JoinedEpochs;
 use crate::sandbox::deaths::DeathWatch;
@@ -90,6 +93,7 @@ pub struct Sandbox {
     pub(crate) sleep: SleepState,
     /// Each request of its agent for a next step shares this lock. A planned stop takes it alone.
     pub(crate) model_requests: Arc<tokio::sync::RwLock<()>>,
+    pub(crate) sent_calls: Arc<SentCalls>,
     pub(crate) settings: Settings,
     pub(crate) notices: Mutex<Notices>,
     pub(crate) joined_epochs: JoinedEpochs,
@@ -129,6 +133,7 @@ struct Public {
     checkpoint_bytes: u64,
     instance: Option<Arc<dyn Instance>>,
     proxy: Option<Proxy>,
+    models: Option<(Arc<dyn Interceptor>, Arc<CallWatch>)>,
     egress: Option<Arc<EgressProxy>>,
     oom_kills: u64,
     /// The limits of the instance that runs here.
@@ -276,6 +281,7 @@ impl Sandbox {
         let sandbox = Self {
             sleep: SleepState::default(),
             model_requests: Arc::default(),
+            sent_calls: Arc::default(),
             settings: Settings::new(&record),
             notices: Mutex::default(),
             joined_epochs: JoinedEpochs::default(),
@@ -291,6 +297,7 @@ impl Sandbox {
                 checkpoint_bytes: 0,
                 instance: None,
                 proxy: None,
+                models: None,
                 egress: None,
                 oom_kills: 0,
                 limits: None,
@@ -420,7 +427,9 @@ impl Sandbox {
         p.checkpoint_bytes = previous.map_or(0, |(_, manifest)| manifest.logical_bytes());
         let running = turn_state.running.as_ref();
         p.instance = running.map(|r| r.instance.clone());
-        p.proxy = running.and_then(|r| Some(r.proxy.as_ref()?.proxy.clone()));
+        let proxy = running.and_then(|r| r.proxy.as_ref());
+        p.proxy = proxy.map(|own| own.proxy.clone());
+        p.models = proxy.map(|own| (own.interceptor.clone(), own.calls.clone()));
         p.egress = running.and_then(|r| Some(r.egress.as_ref()?.proxy.clone()));
         p.limits = running.map(|r| read_limits(&r.local.spec));
         p.mask = running.map(|r| r.local.mask.clone());
@@ -436,6 +445,18 @@ impl Sandbox {
     /// Returns the egress proxy of a filtered sandbox that runs here.
     pub(crate) fn egress(&self) -> Option<Arc<EgressProxy>> {
         self.public.lock().egress.clone()
+    }
+
+    /// Returns the watch on the model calls of the instance that runs here.
+    pub(crate) fn call_watch(&self) -> Option<Arc<CallWatch>> {
+        Some(self.public.lock().models.as_ref()?.1.clone())
+    }
+
+    /// Lets new connections to its model wait for the next daemon.
+    pub(crate) fn close_model_proxy(&self) {
+        if let Some((interceptor, _)) = &self.public.lock().models {
+            interceptor.close();
+        }
     }
 
     /// Waits for the writes under way. A checkpoint during a write holds a client without a socket.

@@ -191,6 +191,11 @@ pub(crate) struct PendingAnswer {
 }
 
 impl PendingAnswer {
+    pub(crate) async fn wait_for_capture(&self) {
+        let step = |machine: &mut TurnMachine, _| machine.is_captured(self.id);
+        self.order.wait_until(step).await;
+    }
+
     /// Waits until the answer's text may stream to the agent.
     pub(crate) async fn begin_passing(&self) {
         let id = self.id;

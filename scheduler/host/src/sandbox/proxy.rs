@@ -8,9 +8,11 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tidepool_egress::{EgressProxy, name_placeholder};
 use tidepool_model_proxy::{Body, Interceptor, ProxyError};
+use tokio_util::sync::DropGuard;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::Result;
+use crate::sandbox::call_watch::CallWatch;
 use crate::store::journal::Journal;
 
 type ProxyAnswer = BoxFuture<'static, Result<Response<Body>, ProxyError>>;
@@ -21,6 +23,9 @@ pub(crate) struct RunningProxy {
     pub(crate) proxy: Proxy,
     pub(crate) interceptor: Arc<dyn Interceptor>,
     pub(crate) journal: Arc<Journal>,
+    pub(crate) calls: Arc<CallWatch>,
+    /// Leaves the calls to the next instance when it is dropped.
+    pub(crate) _instance: DropGuard,
     /// Serves agents inside the sandbox until it is dropped. `None` without a listener there.
     pub(crate) _serving: Option<AbortOnDropHandle<()>>,
 }

@@ -33,6 +33,9 @@ pub(crate) struct CheckpointNotes {
     /// The far end of one of the processes' connections to the outside, other than to a model.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) connection: Option<String>,
+    /// The names of the calls to a model that the processes wait for, or have yet to repeat.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) calls: Vec<u64>,
     /// Directories of a microVM whose files are only in its machine.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) beside_tree: Vec<String>,

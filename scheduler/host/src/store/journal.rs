@@ -113,7 +113,9 @@ impl Journal {
         store: &Store,
         request: &TurnRequest,
     ) -> Result<Option<FoundAnswer>> {
-        let mut meanings = [request.meaning, request.first_release_meaning].into_iter();
+        let mut meanings = [&request.meaning]
+            .into_iter()
+            .chain(&request.earlier_meanings);
         let Some(unseen) = meanings.find_map(|m| self.answers.lock().claim_answer(&m.0)) else {
             return Ok(None);
         };

@@ -1,8 +1,12 @@
 //! The host's side of a capture: the verdict, and the order with answers and the lease.
 //! `Turns::end_turn` lends it to the instance's capturer.
 
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+
 use async_trait::async_trait;
 use tidepool_proto::api::SandboxState;
+use tidepool_scheduler_core::awaited_calls::CallId;
 use tidepool_scheduler_core::capture_policy::{CapturePlan, ProcessDemand, TurnEffects, decide};
 
 use crate::backend::abilities::Ability;
@@ -10,6 +14,7 @@ use crate::backend::capturer::{TurnControl, UntouchedServers};
 use crate::context::HostContext;
 use crate::error::Result;
 use crate::sandbox::Sandbox;
+use crate::sandbox::call_watch::CallWatch;
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::order::Boundary;
 use crate::sandbox::record::LocalRecord;
@@ -24,6 +29,33 @@ pub(super) struct EndingTurn<'a> {
     pub(super) jobs: &'a OpenJobs,
     pub(super) are_jobs_unlisted: bool,
     pub(super) boundary: Option<&'a Boundary>,
+    pub(super) calls: Option<CallsOfCapture<'a>>,
+}
+
+/// The calls to a model at both ends of a capture. The frozen instant lies between them.
+pub(super) struct CallsOfCapture<'a> {
+    watch: &'a CallWatch,
+    before: BTreeMap<CallId, u64>,
+    after: OnceLock<BTreeMap<CallId, u64>>,
+}
+
+impl<'a> CallsOfCapture<'a> {
+    pub(super) fn begin(watch: &'a CallWatch) -> Self {
+        Self {
+            watch,
+            before: watch.list(),
+            after: OnceLock::new(),
+        }
+    }
+
+    fn end(&self) -> &BTreeMap<CallId, u64> {
+        self.after.get_or_init(|| self.watch.list())
+    }
+
+    pub(super) fn list_names(&self) -> Vec<u64> {
+        let all = BTreeMap::from_iter(self.before.iter().chain(self.end()));
+        all.into_values().copied().collect()
+    }
 }
 
 impl EndingTurn<'_> {
@@ -97,6 +129,9 @@ impl TurnControl for EndingTurn<'_> {
     }
 
     fn end_capture(&self) {
+        if let Some(calls) = &self.calls {
+            calls.end();
+        }
         if let Some(boundary) = self.boundary {
             boundary.end_capture();
         }

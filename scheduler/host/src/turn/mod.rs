@@ -30,7 +30,7 @@ use crate::backend::capturer::{Capture, CaptureRequest};
 use crate::clock::now_ms;
 use crate::context::HostContext;
 use crate::engine::Priority;
-use crate::error::{Obstacle, Result};
+use crate::error::{HostError, Obstacle, Result};
 use crate::sandbox::hooks::{Hook, run_hook};
 use crate::sandbox::order::Boundary;
 use crate::sandbox::{Sandbox, TurnState};
@@ -38,7 +38,7 @@ use crate::store::output::CommandOutput;
 use crate::store::transfer::{Upload, Uploaded};
 use crate::turn::command::FinishedCommand;
 use crate::turn::connections::find_connection;
-use crate::turn::control::EndingTurn;
+use crate::turn::control::{CallsOfCapture, EndingTurn};
 use crate::turn::oom_kills::{note_oom_kills, refuse_if_harmed};
 use crate::turn::record::{EndOfCommand, NewTurn};
 use crate::turn::space::{free_space_for_turn, note_refusal, slow_down_writer};
@@ -77,6 +77,9 @@ impl Turns<'_> {
     ) -> Result<TurnInfo> {
         let had_image = state.has_process_image();
         let mut ended = self.try_end_turn(state, &command, boundary).await;
+        if ended.as_ref().is_err_and(HostError::is_for_begun_call) {
+            return ended;
+        }
         for _ in 0..SECOND_ATTEMPTS {
             let Some(obstacle) = find_obstacle(&ended, state) else {
                 break;
@@ -141,7 +144,8 @@ impl Turns<'_> {
             None => None,
         };
         if command.is_last {
-            self.freeze_until_end(running).await?;
+            self.freeze_until_end(running, command.yields_to_call)
+                .await?;
         }
         let upload = self.begin_upload(&command.priority);
         let ending = EndingTurn {
@@ -151,6 +155,7 @@ impl Turns<'_> {
             jobs: &running.jobs,
             are_jobs_unlisted: running.are_jobs_unlisted,
             boundary,
+            calls: (running.proxy.as_ref()).map(|proxy| CallsOfCapture::begin(&proxy.calls)),
         };
         let request = CaptureRequest {
             turn: &ending,
@@ -164,6 +169,7 @@ impl Turns<'_> {
             untouched: ending.choose_for_untouched(command),
         };
         let capture = running.capturer.capture(&request).await;
+        let calls = ending.calls.map_or_else(Vec::new, |own| own.list_names());
         let ledger = hold.map(|hold| hold.mark.clone()).unwrap_or_default();
         let output = command.output.clone();
         let (mut capture, result, uploaded) =
@@ -172,9 +178,9 @@ impl Turns<'_> {
         running.instance.retry_memory_limit().await;
         // Nobody reads the turn of an interval: the end of its command tells of these calls.
         if (command.must_commit || running.proxy.is_some())
-            && let Some(calls) = running.instance.take_cut_calls()
+            && let Some(cut) = running.instance.take_cut_calls()
         {
-            let line = Evidence::describe_cut_calls(&calls);
+            let line = Evidence::describe_cut_calls(&cut);
             capture.happened.insert(0, line);
         }
         if refuse_if_harmed(self.host, self.sandbox, running)? {
@@ -195,6 +201,7 @@ impl Turns<'_> {
             unseen_from,
             ledger,
             connection,
+            calls,
             divergence: state.untold_divergence.as_deref(),
             capture: &capture,
         };

@@ -1,23 +1,42 @@
 //! The turns of frozen instances. `operations/pause.rs` saves a paused sandbox here, and `idle.rs`
 //! does so after a failure. The last turn of an instance freezes it here.
 
+use std::time::Duration;
+
 use tidepool_proto::api::SandboxState;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
-use crate::error::Result;
+use crate::error::{HostError, Obstacle, Result};
 use crate::key::generate_key;
 use crate::sandbox::{RunningSandbox, TurnState};
 use crate::turn::Turns;
 use crate::turn::command::FinishedCommand;
 
+/// The time in which the proxy sees a connection or a request from just before a freeze.
+const ARRIVAL_TIME: Duration = Duration::from_millis(10);
+
 impl Turns<'_> {
     /// Freezes an instance for its last turn. The next instance would repeat all later work.
-    pub(super) async fn freeze_until_end(self, running: &mut RunningSandbox) -> Result<()> {
+    ///
+    /// # Errors
+    /// With `yields_to_call`, a call to a model is open. The instance is frozen then too.
+    pub(super) async fn freeze_until_end(
+        self,
+        running: &mut RunningSandbox,
+        yields_to_call: bool,
+    ) -> Result<()> {
         if self.sandbox.state() == SandboxState::Paused {
             return Ok(());
         }
         self.freeze_instance(running).await?;
         self.sandbox.note(LifeEvent::SetPaused(true));
+        if let Some(proxy) = running.proxy.as_ref().filter(|_| yields_to_call) {
+            tokio::time::sleep(ARRIVAL_TIME).await;
+            if proxy.calls.has_open_call() {
+                let error = HostError::conflict("its agent has begun another call to its model");
+                return Err(error.hindered_by(Obstacle::BegunCall));
+            }
+        }
         Ok(())
     }
 

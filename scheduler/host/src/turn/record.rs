@@ -24,6 +24,8 @@ use crate::turn::command::FinishedCommand;
 const SAMPLES: usize = 6;
 /// Longest path or reason in evidence, in bytes.
 const SAMPLE_LEN: usize = 80;
+/// Calls to a model that a manifest names.
+const MAX_CALLS: usize = 256;
 /// Longest reason of a failed dump in a record, in bytes.
 const MAX_REASON: usize = 1024;
 
@@ -48,6 +50,8 @@ pub(crate) struct NewTurn<'a> {
     pub(crate) ledger: LedgerMark,
     /// See [`CheckpointNotes::connection`].
     pub(crate) connection: Option<String>,
+    /// See [`CheckpointNotes::calls`].
+    pub(crate) calls: Vec<u64>,
     /// See [`crate::sandbox::TurnState::untold_divergence`].
     pub(crate) divergence: Option<&'a str>,
     pub(crate) capture: &'a Capture,
@@ -189,6 +193,7 @@ impl NewTurn<'_> {
             drops_memory: command.drops_memory,
             harm: self.running.local.mask.clone(),
             connection: self.find_saved_connection(host),
+            calls: self.list_saved_calls(host),
             open_jobs: self.running.jobs.list_unresumable(),
             names: (self.running.egress.iter())
                 .flat_map(|egress| egress.proxy.list_known_names())
@@ -206,6 +211,18 @@ impl NewTurn<'_> {
             host.store.open_notes(previous).ok()?.connection
         };
         self.connection.clone().or_else(of_kept_image)
+    }
+
+    /// A kept process image has the calls of the checkpoint that dumped it.
+    fn list_saved_calls(&self, host: &HostContext) -> Vec<u64> {
+        let calls = match self.previous {
+            _ if self.capture.processes.is_none() => Vec::new(),
+            Some((_, kept)) if !self.capture.dumped && self.running.proxy.is_some() => {
+                host.store.open_notes(kept).unwrap_or_default().calls
+            }
+            _ => self.calls.clone(),
+        };
+        Vec::from_iter(calls.into_iter().take(MAX_CALLS))
     }
 
     pub(crate) fn build_record(

@@ -30,3 +30,4 @@ mod tools;
 pub(crate) mod traffic;
 pub(crate) mod unread_bytes;
 pub(crate) mod upkeep;
+pub(crate) mod waiting;

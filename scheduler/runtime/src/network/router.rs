@@ -3,19 +3,35 @@
 
 use super::gate::Gate;
 use super::netns;
-use super::rules::{FILTER_PORT, list_unreachable};
+use super::rules::{FILTER_PORT, HostFacts, PUBLIC_PRIORITY, list_closed, list_unreachable};
+use super::waiting::ListenerPlace;
+use crate::config::Network;
 use crate::error::{Context, Result, blocking};
 use crate::link_range::GATEWAY;
 use ipnet::Ipv4Net;
 use parking_lot::Mutex;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 const BACKLOG: u32 = 1024;
+/// A NAT forgets a connection on which a model thinks in silence for minutes.
+const PROBE_TIME: Duration = Duration::from_secs(60);
+
+/// The addresses that a connection from the host's own network may have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HostReach {
+    /// Those that the sandbox reaches through its router.
+    AsSandbox,
+    Private,
+    /// Also those of the host itself.
+    Host,
+}
 
 /// The host's decision about a name that the sandbox looks up.
 pub enum NameAnswer {
@@ -31,6 +47,8 @@ pub struct Router {
     listener: TcpListener,
     gate: Gate,
     closed: Mutex<Vec<Ipv4Net>>,
+    /// The addresses that a sandbox without private networks cannot reach.
+    not_public: Mutex<Vec<Ipv4Net>>,
     host_addresses: Mutex<Vec<Ipv4Net>>,
     name_filter: Mutex<Option<Arc<NameFilter>>>,
 }
@@ -54,14 +72,20 @@ impl Router {
             listener: listen().context(|| "cannot listen in a sandbox's router".into())?,
             gate,
             closed: Mutex::new(vec![Ipv4Net::default()]),
+            not_public: Mutex::default(),
             host_addresses: Mutex::new(vec![Ipv4Net::default()]),
             name_filter: Mutex::default(),
         })
     }
 
-    pub(super) fn set_closed(&self, closed: Vec<Ipv4Net>, host_addresses: Vec<Ipv4Net>) {
+    pub(super) fn set_closed(&self, closed: Vec<Ipv4Net>, facts: &HostFacts) {
         *self.closed.lock() = closed;
-        *self.host_addresses.lock() = host_addresses;
+        *self.not_public.lock() = list_closed(Network::Nat, facts);
+        *self.host_addresses.lock() = facts.addresses.clone();
+    }
+
+    pub fn find_listener(&self) -> Result<ListenerPlace> {
+        ListenerPlace::of(&self.listener)
     }
 
     /// Returns `None` while the host has set no filter.
@@ -100,26 +124,47 @@ impl Router {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let socket = create_socket(self.path.clone()).await;
-        let socket = socket.map_err(io::Error::other)?;
-        socket.set_keepalive(true)?;
-        socket.connect(to.into()).await
+        connect_socket(socket.map_err(io::Error::other)?, to).await
     }
 
-    /// Connects from the host's own network, which reaches private addresses. A link-local address
-    /// is `PermissionDenied`, and so is an address of the host unless `may_be_host`.
+    /// Connects from the host's own network, so that the connection can outlive the sandbox's
+    /// instance. An address beyond `reach` is `PermissionDenied`, and so is a link-local address.
     pub async fn connect_from_host(
         &self,
         to: SocketAddrV4,
-        may_be_host: bool,
+        reach: HostReach,
     ) -> io::Result<TcpStream> {
-        let has_address = |net: &Ipv4Net| net.contains(to.ip());
-        let is_host = self.host_addresses.lock().iter().any(has_address);
-        if list_unreachable().iter().any(has_address) || is_host && !may_be_host {
+        let has_address = |nets: &[Ipv4Net]| nets.iter().any(|net| net.contains(to.ip()));
+        let is_closed = match reach {
+            HostReach::AsSandbox => has_address(&self.closed.lock()),
+            HostReach::Private => has_address(&self.host_addresses.lock()),
+            HostReach::Host => false,
+        };
+        if is_closed || has_address(&list_unreachable()) {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let socket = TcpSocket::new_v4()?;
-        socket.set_keepalive(true)?;
-        socket.connect(to.into()).await
+        if reach == HostReach::AsSandbox && !has_address(&self.not_public.lock()) {
+            mark_as_public(&socket)?;
+        }
+        connect_socket(socket, to).await
+    }
+}
+
+async fn connect_socket(socket: TcpSocket, to: SocketAddrV4) -> io::Result<TcpStream> {
+    socket.set_keepalive(true)?;
+    rustix::net::sockopt::set_tcp_keepidle(&socket, PROBE_TIME)?;
+    socket.connect(to.into()).await
+}
+
+/// Lets the host's rules drop its packets if the host translates their address to a closed address.
+fn mark_as_public(socket: &TcpSocket) -> io::Result<()> {
+    let (priority, length) = (PUBLIC_PRIORITY, size_of::<u32>() as libc::socklen_t);
+    let (fd, value) = (socket.as_raw_fd(), (&raw const priority).cast());
+    // SAFETY: the value has the given length, and outlives the call.
+    match unsafe { libc::setsockopt(fd, libc::SOL_SOCKET, libc::SO_PRIORITY, value, length) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
     }
 }
 

@@ -16,6 +16,9 @@ const DNS: &str = "meta l4proto { tcp, udp } th dport 53";
 const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
 /// The port in its router at which all TCP of a filtered sandbox arrives.
 pub(super) const FILTER_PORT: u16 = 7424;
+/// Marks the connections that the daemon makes to a public address in place of a sandbox. Unlike a
+/// firewall's mark, a priority takes no part in routing.
+pub(super) const PUBLIC_PRIORITY: u32 = 0x7424_0000;
 /// Ends the connections that a sandbox had before it was filtered. Otherwise their clients hang. A
 /// client that only waits must get its server's next packet, since its acknowledgement is reset.
 pub(super) const RESET_OLD_CONNECTIONS: &str = r#"
@@ -52,7 +55,7 @@ impl HostFacts {
 
     /// Counts the rules of [`build_host_rules`]. A table with another number is replaced.
     pub(super) fn count_host_rules(&self) -> usize {
-        10 + 2 * self.name_servers.len()
+        12 + 2 * self.name_servers.len()
     }
 }
 
@@ -169,6 +172,7 @@ pub(super) fn build_host_rules(table: &str, host: &HostFacts) -> String {
     let forbidden = join_ranges(&list_forbidden(Network::Nat, host));
     let from = format!("iifname @{ALL_LINKS}");
     let to = format!("oifname @{ALL_LINKS}");
+    let public = format!("meta priority {:x}:0", PUBLIC_PRIORITY >> 16);
     // With both protocols in one rule, `nft` could not load its own listing again.
     let allow = |server| {
         ["tcp", "udp"].map(|protocol| {
@@ -202,6 +206,11 @@ pub(super) fn build_host_rules(table: &str, host: &HostFacts) -> String {
                 type nat hook postrouting priority 100
                 {from} masquerade
             }}
+            chain dialed {{
+                type filter hook postrouting priority 0
+                {public} ip daddr {{ {forbidden} }} drop
+                {public} oifname "lo" drop
+            }}
         }}
         "#
     )
@@ -221,7 +230,8 @@ mod tests {
                 (build_router_rules(network, &host), 1),
                 (build_host_rules("t", &host), 2),
             ] {
-                let forward = rules.split_once("chain through").unwrap().1.lines();
+                let forward = rules.split("chain ").find(|c| c.starts_with("through"));
+                let forward = forward.unwrap().lines();
                 let lines = Vec::from_iter(forward.filter(|line| line.contains("168.63.129.16")));
                 assert_eq!(lines.len(), 2 * count, "{rules}");
                 let (accepts, drops) = lines.split_at(count);
@@ -238,7 +248,7 @@ mod tests {
             let rules = build_host_rules("t", &host);
             let count = rules
                 .lines()
-                .filter(|line| line.contains("ifname @"))
+                .filter(|line| line.contains("ifname @") || line.contains("meta priority"))
                 .count();
             assert_eq!(count, host.count_host_rules());
         }

@@ -41,11 +41,14 @@ pub(super) async fn run_ip_inside(namespace: &Path, what: &str, lines: &str) -> 
 
 /// Gives rules to `nft` in a network namespace.
 pub(super) async fn run_nft_inside(namespace: &Path, what: &str, rules: &str) -> Result<()> {
+    ask_nft_inside(namespace, what, rules).await.map(drop)
+}
+
+/// As [`run_nft_inside`], and returns the output.
+pub(super) async fn ask_nft_inside(namespace: &Path, what: &str, lines: &str) -> Result<String> {
     let mut nft = Command::new("nft");
     nft.args(["-f", "-"]);
-    run_program(Some(namespace), what, nft, rules)
-        .await
-        .map(drop)
+    run_program(Some(namespace), what, nft, lines).await
 }
 
 async fn run_program(

@@ -77,7 +77,7 @@ impl ServedRoute {
             let rules = match self.router.get() {
                 Some(router) => {
                     let closed = list_closed(self.route.network, facts);
-                    router.set_closed(closed.clone(), facts.addresses.clone());
+                    router.set_closed(closed.clone(), facts);
                     build_filter_rules(&closed)
                 }
                 None => build_router_rules(self.route.network, facts),

@@ -65,6 +65,14 @@ impl EndedCommand {
         tell: oneshot::Sender<Result<TurnInfo>>,
     ) {
         let (ended_at, sandbox) = (Instant::now(), self.sandbox.clone());
+        if output.status == ExitStatus::TimedOut {
+            sandbox.sent_calls.dismiss();
+        }
+        let was_killed = !matches!(output.status, ExitStatus::Code(_));
+        if let Some(calls) = sandbox.call_watch().filter(|_| was_killed) {
+            calls.dismiss();
+        }
+        sandbox.wait_for_repeated_calls().await;
         let mut guard = sandbox.begin_turn().await;
         if let Some(next) = sandbox.joined_epochs.find_successor(&self.copy, &guard) {
             self.copy = next;

@@ -131,6 +131,9 @@ impl Restore<'_> {
         let journaled = newest_turn.filter(|_| record.durability == ResultDurability::Journaled);
         // An acknowledged command without a checkpoint has to run again, even in a pause.
         let must_run = target.is_newest && journaled.is_some_and(|t| t.rerun().is_some());
+        if !target.is_newest {
+            sandbox.sent_calls.dismiss();
+        }
         let running = host.launcher.start_staged(
             sandbox,
             state.epoch,
@@ -239,17 +242,18 @@ impl Restore<'_> {
         let command = format!("{RESTORED}{})", checkpoint.short());
         let mut record = build_host_record(turn, &key, command, Verdict::Clean, checkpoint);
         record.evidence.add_incidents(&state.list_untold());
-        if !target.is_newest {
+        if target.is_newest {
+            let newest = match known.filter(|known| known.turn == state.turn) {
+                Some(known) => Some(known.clone()),
+                None => host.store.newest_turn(sandbox.id).await?,
+            };
+            // Journaled answers are replayed only if the newest turn names this checkpoint too.
+            let same = newest.filter(|newest| newest.checkpoint == checkpoint);
+            record.conversation.unseen_from = same.and_then(|r| r.conversation.unseen_from);
+        } else {
+            // Without `unseen_from`, the agent gets new answers, as in a fork.
             record.evidence.add_note(&TurnNote::Rollback);
         }
-        // Journaled answers are replayed only if the newest turn names this checkpoint too.
-        // Otherwise `unseen_from` is `None`, and the agent gets new answers.
-        let newest = match known.filter(|known| known.turn == state.turn) {
-            Some(known) => Some(known.clone()),
-            None => host.store.newest_turn(sandbox.id).await?,
-        };
-        let same = newest.filter(|newest| newest.checkpoint == checkpoint);
-        record.conversation.unseen_from = same.and_then(|r| r.conversation.unseen_from);
         sandbox.turns(host).commit_record(state, &record).await
     }
 

@@ -1,0 +1,208 @@
+//! Follows the calls that the programs of one instance make to their model, and masks the sandbox
+//! if they do not repeat a cut call. `agent/` opens the calls, and turns note them in their
+//! checkpoints. See `docs/design/111-model-calls.md`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use tidepool_basics::tasks;
+use tidepool_proto::api::{Incident, SandboxState};
+use tidepool_proto::mask::Disturbance;
+use tidepool_runtime::{ListenerPlace, SandboxError};
+use tidepool_scheduler_core::awaited_calls::{AwaitedCalls, CallId, CutCause, REPEAT_MS, UNREAD};
+use tokio::sync::watch;
+
+use crate::disks::daemon_note::DaemonNote;
+use crate::disks::sandbox_dir::SandboxDir;
+use crate::error::Result;
+use crate::sandbox::Sandbox;
+use crate::sandbox::members::INIT_TIME;
+
+/// The time between two looks for a program that could still repeat a call.
+const PROGRAM_POLL: Duration = Duration::from_millis(250);
+
+pub(crate) struct CallWatch {
+    calls: watch::Sender<AwaitedCalls>,
+    /// It has the names of the calls.
+    note: DaemonNote,
+    since: Instant,
+    /// The daemon is about to end, which cuts all open calls.
+    is_ending: AtomicBool,
+}
+
+impl CallWatch {
+    /// `of_checkpoint` has the calls of the restored processes. It is `None` for an adoption.
+    pub(crate) fn start(dir: &SandboxDir, of_checkpoint: Option<Vec<u64>>) -> Result<Arc<Self>> {
+        let (note, line) = DaemonNote::open(dir, "calls")?;
+        let noted = Vec::from_iter(line.split(' ').filter_map(|name| name.parse().ok()));
+        let (names, cause) = match of_checkpoint {
+            Some(names) => (names, CutCause::Restore),
+            None => (noted, CutCause::Restart),
+        };
+        let this = Arc::new(Self {
+            calls: watch::Sender::default(),
+            note,
+            since: Instant::now(),
+            is_ending: AtomicBool::new(false),
+        });
+        for name in names {
+            this.update(|calls, now| calls.add_cut(name, cause, now));
+        }
+        Ok(this)
+    }
+
+    /// It begins late, so that a call of the time 0 is overdue.
+    fn now_ms(&self) -> u64 {
+        REPEAT_MS + self.since.elapsed().as_millis() as u64
+    }
+
+    fn update<T>(&self, change: impl FnOnce(&mut AwaitedCalls, u64) -> T) -> T {
+        let mut result = None;
+        self.calls.send_modify(|calls| {
+            let before = calls.list();
+            result = Some(change(calls, self.now_ms()));
+            let names = calls.list();
+            if names != before {
+                let line = String::from_iter(names.values().map(|name| format!("{name} ")));
+                self.note.write(&line);
+            }
+        });
+        result.expect("the change has run")
+    }
+
+    pub(crate) fn begin_call(self: &Arc<Self>, name: u64) -> WatchedCall {
+        let (id, repeats) = self.update(|calls, _| calls.begin(name));
+        WatchedCall {
+            watch: self.clone(),
+            id,
+            is_in_checkpoint: repeats == Some(CutCause::Restore),
+            outcome: Outcome::Left,
+        }
+    }
+
+    /// Notes a connection that has found no daemon. Its client may give up before a daemon answers.
+    pub(crate) fn note_waiting_connection(&self) {
+        self.update(|calls, now| calls.add_cut(UNREAD, CutCause::Restart, now));
+    }
+
+    /// Lets the connections to a listener wait for the next daemon. Without that, they are refused.
+    pub(crate) async fn let_connections_wait(
+        &self,
+        listener: Result<ListenerPlace, SandboxError>,
+        is_adopted: bool,
+    ) {
+        if let Ok(listener) = &listener
+            && is_adopted
+            && listener.has_kept_connection_waiting().await
+        {
+            self.note_waiting_connection();
+        }
+        tasks::spawn(async move {
+            if let Err(error) = async { listener?.let_connections_wait().await }.await {
+                tracing::warn!(%error, "calls to a model cannot wait for a restart of the daemon");
+            }
+        });
+    }
+
+    /// See [`AwaitedCalls::list`].
+    pub(crate) fn list(&self) -> BTreeMap<CallId, u64> {
+        self.calls.borrow().list()
+    }
+
+    pub(crate) fn has_open_call(&self) -> bool {
+        self.calls.borrow().list_open().next().is_some()
+    }
+
+    /// Waits until `is_awaited` holds for the name of no open call.
+    pub(crate) async fn wait_for_calls(&self, is_awaited: fn(u64) -> bool) {
+        let is_over = |calls: &AwaitedCalls| !calls.list_open().any(is_awaited);
+        let _ = self.calls.subscribe().wait_for(is_over).await;
+    }
+
+    pub(crate) fn mark_ending(&self) {
+        self.is_ending.store(true, Ordering::Relaxed);
+    }
+
+    /// See [`AwaitedCalls::dismiss`].
+    pub(crate) fn dismiss(&self) {
+        self.update(AwaitedCalls::dismiss);
+    }
+
+    pub(crate) fn restart_waits(&self) {
+        self.update(AwaitedCalls::restart_waits);
+    }
+
+    /// Returns the incident of a cut call that was not repeated in time.
+    pub(crate) fn take_incident(&self) -> Option<Incident> {
+        let why = match self.update(AwaitedCalls::take_overdue)? {
+            CutCause::Restore => "a restore had cut it",
+            CutCause::Restart => "a restart of the daemon had cut it",
+            CutCause::Hold => "the host had held its answer back for too long",
+        };
+        Some(Disturbance::CutCall { why }.judge())
+    }
+
+    fn is_undecided(&self, calls: &AwaitedCalls) -> bool {
+        calls.find_deadline().is_some_and(|at| at > self.now_ms())
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Outcome {
+    /// The client has hung up by its own choice, or the model has failed.
+    Left,
+    Answered,
+    Cut,
+}
+
+/// An open call. Dropping it ends the call with its `outcome`.
+pub(crate) struct WatchedCall {
+    watch: Arc<CallWatch>,
+    id: CallId,
+    /// The processes of the restored checkpoint were waiting for this call.
+    pub(crate) is_in_checkpoint: bool,
+    pub(crate) outcome: Outcome,
+}
+
+impl Drop for WatchedCall {
+    fn drop(&mut self) {
+        let is_ending = self.watch.is_ending.load(Ordering::Relaxed);
+        let cause = match self.outcome {
+            Outcome::Answered => None,
+            Outcome::Cut => Some(CutCause::Hold),
+            Outcome::Left => is_ending.then_some(CutCause::Restart),
+        };
+        (self.watch).update(|calls, now| calls.end(self.id, cause, now));
+    }
+}
+
+impl Sandbox {
+    /// Waits until each cut call is repeated, or is known to mask. A result waits for this, since
+    /// it may tell a reward. The caller holds no turn, which the repeated call may need.
+    pub(crate) async fn wait_for_repeated_calls(&self) {
+        while let Some(watch) = self.call_watch()
+            && watch.is_undecided(&watch.calls.borrow())
+            && self.state() == SandboxState::Running
+        {
+            let has_programs = tokio::time::timeout(INIT_TIME, self.has_programs()).await;
+            if has_programs == Ok(false) {
+                return watch.update(|calls, _| calls.restart_waits(0));
+            }
+            let mut calls = watch.calls.subscribe();
+            let repeated = calls.wait_for(|calls| !watch.is_undecided(calls));
+            let _ = tokio::time::timeout(PROGRAM_POLL, repeated).await;
+        }
+    }
+
+    async fn has_programs(&self) -> bool {
+        for member in self.list_members() {
+            let processes = member.inside.list_processes().await;
+            if !processes.is_ok_and(|all| all.iter().all(|process| process.pid == 1)) {
+                return true;
+            }
+        }
+        false
+    }
+}

@@ -18,6 +18,10 @@ from outside import ALLOWED, HOST, PRIVATE, run_script
 
 CALLER = Path(__file__).with_name("caller.py").read_text()
 SERVER = f"--model-at {PRIVATE}:80"
+WAYS = [
+    ("--model-at inner.good.test:80", "http://inner.good.test"),
+    (f"--agent other --model-url m=http://{HOST}", "$TIDEPOOL_MODEL_PROXY/m"),
+]
 
 
 class Model:
@@ -142,13 +146,7 @@ def test_cut_call_masks_unless_it_is_repeated(host, create, model):
     assert (retried.text, list_mask(retried)) == ("call-3\n", [])
 
 
-@pytest.mark.parametrize(
-    ("options", "url"),
-    [
-        ("--model-at inner.good.test:80", "http://inner.good.test"),
-        (f"--agent other --model-url m=http://{HOST}", "$TIDEPOOL_MODEL_PROXY/m"),
-    ],
-)
+@pytest.mark.parametrize(("options", "url"), WAYS)
 def test_restart_waits_for_a_call_and_the_next_call_waits_for_the_daemon(
     host, create, model, options, url
 ):
@@ -178,6 +176,23 @@ def test_killed_daemon_masks_a_cut_call_and_a_cut_connection(host, create, model
     host.revive()
     results = [command.wait(), holder.exec("true"), idle.exec("true")]
     assert list(map(list_mask, results)) == [["call_cut"], ["connection_cut"], []]
+
+
+@pytest.mark.parametrize(("options", "url"), WAYS)
+def test_client_that_keeps_its_connection_goes_on_in_a_fork(create, model, options, url):
+    box = create(options)
+    lines = """import os
+address, _, service = sys.argv[1].removeprefix("http://").partition("/")
+kept = http.client.HTTPConnection(address)
+for _ in range(2):
+    kept.request("POST", f"/{service}/llm/chat/completions".replace("//", "/"), "{}")
+    print(kept.getresponse().read().decode(), file=open("/words", "a"), flush=True)
+    while not os.path.exists("/go"): time.sleep(0.1)"""
+    box.start(build_agent(lines, url))
+    box.exec("until [ -s /words ]; do sleep .1; done")
+    with box.fork() as fork:
+        script = "echo >/go; until [ $(wc -l </words) = 2 ]; do sleep .1; done; cat /words"
+        assert fork.exec(script, timeout=100).text.split() == ["call-1", "call-2"]
 
 
 def test_removal_rollback_and_time_limit_cancel_a_call(host, create, model):

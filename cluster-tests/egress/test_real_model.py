@@ -60,7 +60,8 @@ def test_each_step_is_generated_once_over_a_crash_and_a_move(outside, count_gene
         run_hosts(BINARIES, outside, 2, ROOTS["lean"]) as [first, _],
         tidepool.Client(str(first.socket)) as client,
     ):
-        box = client.get(first.cli(f"sandbox create a root --host host-0 --model-at {SERVER}")["id"])
+        first.cli(f"sandbox create a root --host host-0 --model-at {SERVER}")
+        box = client.get("a")
         command = box.start(["python3", "-Sc", AGENT, f"http://{SERVER}"])
         wait_until("the request has its checkpoint", lambda: list_turns(first, box, "(request"))
         crash(first)

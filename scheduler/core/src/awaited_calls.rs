@@ -9,8 +9,10 @@ use std::collections::BTreeMap;
 pub const REPEAT_MS: u64 = 30_000;
 /// The name of a call whose request has not been read. Any later request counts as its repetition.
 pub const UNREAD: u64 = 0;
-/// A client that has hung up this shortly before the end of a killed command died with it.
+/// A client that hangs up this close to the end of a killed command has died with that command.
 const KILL_MS: u64 = 5000;
+/// Nobody waits longer for a call that is no step. It may be a subscription, or an unused connection.
+pub const SIDE_CALL_MS: u64 = 10_000;
 
 /// A call keeps its id when it is cut and repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,119 +27,153 @@ pub enum CutCause {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CallKind {
+    /// Its request ends a turn.
+    Step,
+    Side,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    Open,
-    /// It is open, and its client may be killed.
-    Dismissed,
-    Cut {
-        cause: CutCause,
-        at_ms: u64,
-    },
+    Open(CallKind),
+    Cut(CutCause),
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Call {
+    name: u64,
+    state: State,
+    since_ms: u64,
 }
 
 #[derive(Debug, Default)]
 pub struct AwaitedCalls {
     next: u64,
-    calls: BTreeMap<CallId, (u64, State)>,
+    calls: BTreeMap<CallId, Call>,
+    /// The time at which a killed command last ended.
+    killed_ms: Option<u64>,
 }
 
 impl AwaitedCalls {
-    fn add(&mut self, name: u64, state: State) -> CallId {
+    fn set_call(&mut self, id: Option<CallId>, name: u64, state: State, since_ms: u64) -> CallId {
         self.next += 1;
-        self.calls.insert(CallId(self.next), (name, state));
-        CallId(self.next)
+        let id = id.unwrap_or(CallId(self.next));
+        self.calls.insert(
+            id,
+            Call {
+                name,
+                state,
+                since_ms,
+            },
+        );
+        id
     }
 
     /// Adds a call that was open before this daemon served the instance.
-    pub fn add_cut(&mut self, name: u64, cause: CutCause, at_ms: u64) {
+    pub fn add_cut(&mut self, name: u64, cause: CutCause, now_ms: u64) {
         if name != UNREAD || self.find_cut(UNREAD).is_none() {
-            self.add(name, State::Cut { cause, at_ms });
+            self.set_call(None, name, State::Cut(cause), now_ms);
         }
     }
 
-    fn find_cut(&self, name: u64) -> Option<(CallId, CutCause)> {
-        self.calls.iter().find_map(|(id, call)| match call {
-            (own, State::Cut { cause, .. }) if *own == name => Some((*id, *cause)),
-            _ => None,
+    fn list_cuts(&self) -> impl Iterator<Item = (CallId, &Call, CutCause)> {
+        self.calls.iter().filter_map(|(id, call)| match call.state {
+            State::Cut(cause) => Some((*id, call, cause)),
+            State::Open(_) => None,
         })
     }
 
+    fn find_cut(&self, name: u64) -> Option<(CallId, CutCause)> {
+        let found = self.list_cuts().find(|(_, call, _)| call.name == name);
+        found.map(|(id, _, cause)| (id, cause))
+    }
+
+    /// Removes the cut calls that `is_over` selects. Returns the cause of one of them.
+    fn remove_cuts(&mut self, is_over: impl Fn(&Call, CutCause) -> bool) -> Option<CutCause> {
+        let over = self
+            .list_cuts()
+            .filter(|(_, call, cause)| is_over(call, *cause));
+        let over = BTreeMap::from_iter(over.map(|(id, _, cause)| (id, cause)));
+        self.calls.retain(|id, _| !over.contains_key(id));
+        over.into_values().next()
+    }
+
     /// Opens a call. If it repeats a cut call, also returns the cause of that cut.
-    pub fn begin(&mut self, name: u64) -> (CallId, Option<CutCause>) {
-        if name == UNREAD {
-            return (self.add(name, State::Open), None);
+    pub fn begin(&mut self, name: u64, kind: CallKind, now_ms: u64) -> (CallId, Option<CutCause>) {
+        if name != UNREAD {
+            self.remove_cuts(|call, _| call.name == UNREAD);
         }
-        (self.calls).retain(|_, call| !matches!(call, (UNREAD, State::Cut { .. })));
-        let Some((id, cause)) = self.find_cut(name) else {
-            return (self.add(name, State::Open), None);
-        };
-        self.calls.insert(id, (name, State::Open));
-        (id, Some(cause))
+        let (id, cause) = self.find_cut(name).filter(|_| name != UNREAD).unzip();
+        (self.set_call(id, name, State::Open(kind), now_ms), cause)
     }
 
     /// Ends an open call. With a `cause`, its client has to repeat it.
-    pub fn end(&mut self, id: CallId, cause: Option<CutCause>, at_ms: u64) {
-        if let (Some((name, State::Open)), Some(cause)) = (self.calls.remove(&id), cause) {
-            self.calls.insert(id, (name, State::Cut { cause, at_ms }));
+    pub fn end(&mut self, id: CallId, cause: Option<CutCause>, now_ms: u64) {
+        let (Some(call), Some(cause)) = (self.calls.remove(&id), cause) else {
+            return;
+        };
+        let was_killed = |at: u64| call.since_ms <= at && now_ms <= at + KILL_MS;
+        if cause != CutCause::Hold || !self.killed_ms.is_some_and(was_killed) {
+            self.set_call(Some(id), call.name, State::Cut(cause), now_ms);
         }
     }
 
     /// Notes that a command was killed. Its clients hang up for that reason, and not for a hold.
-    pub fn dismiss(&mut self, now_ms: u64) {
-        self.calls.retain(|_, (_, state)| match *state {
-            State::Cut { cause, at_ms } => cause != CutCause::Hold || at_ms + KILL_MS < now_ms,
-            State::Open | State::Dismissed => {
-                *state = State::Dismissed;
-                true
-            }
+    pub fn note_kill(&mut self, now_ms: u64) {
+        self.killed_ms = Some(now_ms);
+        self.remove_cuts(|call, cause| {
+            cause == CutCause::Hold && now_ms <= call.since_ms + KILL_MS
         });
     }
 
     /// Gives the clients of all cut calls their whole time again, as after a pause.
     pub fn restart_waits(&mut self, now_ms: u64) {
-        for (_, state) in self.calls.values_mut() {
-            if let State::Cut { at_ms, .. } = state {
-                *at_ms = now_ms;
-            }
-        }
+        let cuts = self
+            .calls
+            .values_mut()
+            .filter(|call| matches!(call.state, State::Cut(_)));
+        cuts.for_each(|call| call.since_ms = now_ms);
     }
 
     /// Lists the names of the calls that a restore of the present state would find cut.
-    pub fn list(&self) -> BTreeMap<CallId, u64> {
-        BTreeMap::from_iter(self.calls.iter().map(|(id, (name, _))| (*id, *name)))
+    pub fn list(&self, now_ms: u64) -> BTreeMap<CallId, u64> {
+        let is_unused = |call: &Call| call.name == UNREAD && call.has_outstayed(now_ms);
+        let calls = self.calls.iter().filter(|(_, call)| !is_unused(call));
+        BTreeMap::from_iter(calls.map(|(id, call)| (*id, call.name)))
     }
 
-    /// Lists the names of the open calls.
-    pub fn list_open(&self) -> impl Iterator<Item = u64> {
-        let is_open = |(_, state): &&(u64, State)| !matches!(state, State::Cut { .. });
-        self.calls.values().filter(is_open).map(|(name, _)| *name)
+    /// Returns whether a call of one of these kinds is open, and worth a wait.
+    pub fn has_open_call(&self, kinds: &[CallKind], now_ms: u64) -> bool {
+        let mut calls = self
+            .calls
+            .values()
+            .filter(|call| !call.has_outstayed(now_ms));
+        calls.any(|call| matches!(call.state, State::Open(kind) if kinds.contains(&kind)))
     }
 
     /// Returns the time at which the oldest cut call masks.
     pub fn find_deadline(&self) -> Option<u64> {
-        let deadlines = self.calls.values().filter_map(|(_, state)| match state {
-            State::Cut { at_ms, .. } => Some(at_ms + REPEAT_MS),
-            State::Open | State::Dismissed => None,
-        });
+        let deadlines = self
+            .list_cuts()
+            .map(|(_, call, _)| call.since_ms + REPEAT_MS);
         deadlines.min()
     }
 
     /// Removes the cut calls that are not repeated by `now_ms`. Returns the cause of one of them.
     pub fn take_overdue(&mut self, now_ms: u64) -> Option<CutCause> {
-        let mut overdue = None;
-        self.calls.retain(|_, (_, state)| match *state {
-            State::Cut { cause, at_ms } if at_ms + REPEAT_MS <= now_ms => {
-                overdue = Some(cause);
-                false
-            }
-            _ => true,
-        });
-        overdue
+        self.remove_cuts(|call, _| call.since_ms + REPEAT_MS <= now_ms)
+    }
+}
+
+impl Call {
+    fn has_outstayed(&self, now_ms: u64) -> bool {
+        self.state == State::Open(CallKind::Side) && self.since_ms + SIDE_CALL_MS <= now_ms
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::CallKind::*;
     use super::CutCause::*;
     use super::*;
 
@@ -152,9 +188,8 @@ mod tests {
     #[test]
     fn each_cut_call_needs_its_own_repetition_in_time() {
         let mut calls = restore(&[7, 7, UNREAD]);
-        assert_eq!(calls.begin(UNREAD).1, None);
-        assert_eq!(calls.begin(8).1, None);
-        assert_eq!(calls.begin(7).1, Some(Restore));
+        let causes = [UNREAD, 8, 7].map(|name| calls.begin(name, Step, 0).1);
+        assert_eq!(causes, [None, None, Some(Restore)]);
         assert_eq!(calls.take_overdue(REPEAT_MS - 1), None);
         calls.restart_waits(1);
         assert_eq!(calls.take_overdue(REPEAT_MS), None);
@@ -165,24 +200,40 @@ mod tests {
     #[test]
     fn call_is_listed_once_from_its_cut_until_its_answer() {
         let mut calls = restore(&[7]);
-        let before = calls.list();
-        let (id, _) = calls.begin(7);
-        assert_eq!(calls.list(), before);
+        let before = calls.list(0);
+        let (id, _) = calls.begin(7, Step, 0);
+        assert_eq!(calls.list(0), before);
         calls.end(id, Some(Hold), 0);
-        assert_eq!((calls.list(), calls.list_open().count()), (before, 0));
-        let (id, _) = calls.begin(7);
+        assert!(calls.list(0) == before && !calls.has_open_call(&[Step], 0));
+        let (id, _) = calls.begin(7, Step, 0);
         calls.end(id, None, 0);
-        assert!(calls.list().is_empty());
+        assert!(calls.list(0).is_empty());
     }
 
     #[test]
     fn kill_excuses_only_the_hang_ups_that_it_has_caused() {
         let mut calls = restore(&[1]);
-        let [old, recent, open] = [2, 3, 4].map(|name| calls.begin(name).0);
+        let [old, recent, open, other] = [2, 3, 4, 5].map(|name| calls.begin(name, Step, 0).0);
         calls.end(old, Some(Hold), 0);
         calls.end(recent, Some(Hold), KILL_MS);
-        calls.dismiss(KILL_MS + 1);
+        calls.note_kill(KILL_MS + 1);
         calls.end(open, Some(Hold), KILL_MS + 2);
-        assert_eq!(Vec::from_iter(calls.list().into_values()), [1, 2]);
+        calls.end(other, Some(Hold), 3 * KILL_MS);
+        assert_eq!(Vec::from_iter(calls.list(0).into_values()), [1, 2, 5]);
+    }
+
+    #[test]
+    fn old_subscription_delays_nobody_and_an_old_unused_connection_is_no_call() {
+        let mut calls = AwaitedCalls::default();
+        for (name, kind) in [(UNREAD, Side), (1, Side), (2, Step)] {
+            calls.begin(name, kind, 0);
+        }
+        assert!(calls.has_open_call(&[Side], 0) && calls.list(0).len() == 3);
+        assert!(!calls.has_open_call(&[Side], SIDE_CALL_MS));
+        assert!(calls.has_open_call(&[Step], SIDE_CALL_MS));
+        assert_eq!(
+            Vec::from_iter(calls.list(SIDE_CALL_MS).into_values()),
+            [1, 2]
+        );
     }
 }

@@ -132,6 +132,7 @@ async fn choose_way(client: &Client, stream: &mut TcpStream) -> io::Result<()> {
     // Until the regular end, a close resets the connection: half a stream must not look whole.
     set_socket_linger(&*stream, Some(Duration::ZERO))?;
     client.note_usage(&to, true);
+    client.name_tunnel();
     proxy.check_address(&to).await?;
     if !start.is_empty() {
         note_unrecognized(proxy, &to, " (opaque, or not HTTP/1)").await;
@@ -257,6 +258,7 @@ async fn join_streams(
     mut server: impl Duplex,
 ) -> io::Result<()> {
     client.note_usage(to, true);
+    client.name_tunnel();
     client.proxy.check_address(to).await?;
     let _ticket = admit_tunnel(&client.proxy, to).await?;
     tokio::io::copy_bidirectional(stream, &mut server)

@@ -6,9 +6,7 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use http::uri::Authority;
-use http::{
-    HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header, request, response,
-};
+use http::{HeaderMap, Method, Request, Response, StatusCode, header, request, response};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tidepool_model_proxy::{Body, Interceptor, Outcome, hold_for_body};
@@ -58,6 +56,13 @@ impl Client {
             to: to.clone(),
             is_opaque,
         });
+    }
+
+    /// Lets a tunnel to a model server count as one call, which the next tunnel repeats.
+    pub(crate) fn name_tunnel(&self) {
+        let mut call = self.first_call.lock();
+        let models = self.proxy.interceptor.as_ref().filter(|_| call.is_some());
+        *call = models.map(|models| models.begin_call_to("a tunnel"));
     }
 
     /// Hides secrets in a response with a status of 1xx.
@@ -171,46 +176,26 @@ impl<'a> Exchanges<'a> {
         to: Destination,
         request: Request<Body>,
     ) -> Result<Response<Body>, Failure> {
+        let (head, body) = request.into_parts();
         let outcome = if may_be_step {
-            self.take_step(models, to.clone(), request).await?
+            ask_for_body(&head);
+            let (sender, request) = (
+                self.prepare_sender(to.clone()),
+                Request::from_parts(head, body),
+            );
+            let passed = pass_step(models, sender, self.client.port, request);
+            passed.await.map_err(Failure::Broken)?
         } else {
-            Outcome::NoStep(request)
+            Outcome::NoStep(Request::from_parts(head, body))
         };
-        let mut response = match outcome {
-            Outcome::Answered(response) => response,
+        match outcome {
+            Outcome::Answered(response) => Ok(response),
             Outcome::NoStep(request) => {
                 let (head, body) = request.into_parts();
                 let call = models.begin_call_to(head.uri.path());
-                return Ok(hold_for_body(self.choose_way(to, head, body).await?, call));
+                Ok(hold_for_body(self.choose_way(to, head, body).await?, call))
             }
-        };
-        if models.is_closed() {
-            let close = HeaderValue::from_static("close");
-            response.headers_mut().insert(header::CONNECTION, close);
         }
-        Ok(response)
-    }
-
-    /// Ends a turn with a request, unless its body shows that it is no step.
-    async fn take_step(
-        &mut self,
-        models: &dyn Interceptor,
-        to: Destination,
-        request: Request<Body>,
-    ) -> Result<Outcome, Failure> {
-        let route = (to.clone(), self.client.proxy.judge(&to)?);
-        let (head, body) = request.into_parts();
-        ask_for_body(&head);
-        let (sender, request) = (self.prepare_sender(to), Request::from_parts(head, body));
-        let passed = pass_step(models, sender, self.client.port, request);
-        let outcome = passed.await.map_err(Failure::Broken)?;
-        if let Outcome::Answered(response) = &outcome {
-            // A server that has closed after its answer has not hung up on an idle client.
-            let server = response.extensions().get::<Server>().cloned();
-            let server = server.filter(|server| !server.has_hung_up());
-            self.idle = server.map(|server| (route, server));
-        }
-        Ok(outcome)
     }
 
     /// Sends a read at once, and a write through the ledger.

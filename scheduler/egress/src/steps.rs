@@ -87,7 +87,8 @@ fn frame_anew(mut response: Response<Body>, client: Version) -> Response<Body> {
     response.extensions_mut().remove::<Spelling>();
     *response.version_mut() = Version::HTTP_11;
     let headers = response.headers_mut();
-    headers.remove(header::CONNECTION);
+    // A restore would close an idle connection unseen, and its client might not notice.
+    headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
     if headers.remove(header::TRANSFER_ENCODING).is_some() {
         headers.remove(header::CONTENT_LENGTH);
     }

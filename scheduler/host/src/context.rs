@@ -53,7 +53,7 @@ pub struct HostContext {
     /// The last large turn has failed for lack of space.
     pub(crate) refuses_large_turns: AtomicBool,
     /// The daemon has shut down, and its tasks are being dropped.
-    pub(crate) has_ended: AtomicBool,
+    pub(crate) has_ended: Arc<AtomicBool>,
     pub(crate) images: Arc<Images>,
     /// None if this host is alone.
     pub(crate) lease: Option<Arc<HostLease>>,

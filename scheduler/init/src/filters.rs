@@ -164,7 +164,7 @@ mod tests {
     use std::process::{Command, Stdio};
 
     const NO_JOB: EndedJob = EndedJob {
-        session: -1,
+        session: libc::pid_t::MAX,
         input: None,
     };
 

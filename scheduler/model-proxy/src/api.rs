@@ -5,12 +5,10 @@ use http::{Method, request};
 use serde_json::Value;
 
 use crate::meaning::{CallName, Meaning, MeaningHasher};
-use crate::session::list_session_marks;
+use crate::session::{LABEL_FIELDS, list_labels, list_session_marks};
 
 /// Limit of a model's displayed name, in characters.
 const MAX_MODEL_CHARS: usize = 80;
-/// Fields of a request that label it, and that agents change in a retry or after a resume.
-const VARYING_FIELDS: [&str; 3] = ["metadata", "client_metadata", "prompt_cache_key"];
 /// The only headers in the fingerprint of release 0.6.
 const MEANINGFUL_HEADERS: [&str; 3] = ["anthropic-beta", "anthropic-version", "openai-beta"];
 /// The ends of paths whose POSTs are known not to ask for a step.
@@ -211,6 +209,7 @@ impl TurnRequest {
         let model = body["model"].as_str().or(in_path).unwrap_or_default();
         let mut hasher = hash_request(target, body);
         let without_session = hasher.clone().finish();
+        hasher.add("labels", &list_labels(body));
         hasher.add("session", &target.session.clone().into());
         Some(Self {
             api,
@@ -262,7 +261,7 @@ fn hash_request(target: &RequestTarget, body: &Value) -> MeaningHasher {
     hasher.add("options", &target.options.clone().into());
     let counts = |(name, value): &(&String, &Value)| {
         let is_default = value.is_null() || *name == "stream" && **value == false;
-        !is_default && !VARYING_FIELDS.contains(&name.as_str())
+        !is_default && !LABEL_FIELDS.contains(&name.as_str())
     };
     let fields = body.as_object().into_iter().flatten().filter(counts);
     hasher.add_fields(fields);
@@ -388,6 +387,8 @@ mod tests {
             ("tools", json!([1])),
             ("stream", json!(true)),
             ("seed", json!(1)),
+            ("metadata", json!({"session_id": "s"})),
+            ("prompt_cache_key", json!("s")),
             ("conversation", json!("c")),
             ("field_of_next_year", json!(false)),
         ] {

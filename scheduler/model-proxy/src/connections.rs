@@ -79,8 +79,8 @@ impl<K: TurnKeeper> ModelProxy<K> {
                     // Another error ends the connection, as it would without the proxy.
                     answered => answered,
                 }?;
-                let is_switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-                if self.closing.is_cancelled() && !is_switched {
+                // A restore would close an idle connection unseen, and its client might not notice.
+                if response.status() != StatusCode::SWITCHING_PROTOCOLS {
                     let close = HeaderValue::from_static("close");
                     response.headers_mut().insert(header::CONNECTION, close);
                 }

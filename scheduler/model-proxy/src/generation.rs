@@ -200,6 +200,10 @@ impl Generation {
         progress.read_body().len() > offset && progress.heard_at > time
     }
 
+    pub(crate) fn has_body(&self, body: &[u8]) -> bool {
+        matches!(&self.progress.borrow().end, Some(Ok(own)) if own.body == body)
+    }
+
     pub(crate) fn find_completion_time(&self) -> Option<Instant> {
         Some(self.progress.borrow().end.as_ref()?.as_ref().ok()?.at)
     }

@@ -38,7 +38,7 @@ pub trait Interceptor: Send + Sync {
     /// Notes a request that is no step.
     fn begin_call_to(&self, path: &str) -> OpenCall;
 
-    /// Lets new connections wait for the next daemon, and ends each connection with its response.
+    /// Lets new connections wait for the next daemon.
     fn close(&self);
 
     fn is_closed(&self) -> bool;

@@ -101,6 +101,22 @@ impl SentCalls {
         Some(self.build_call(entry.id, entry.generation.clone(), holder))
     }
 
+    /// Undoes a take-over, since the journal has `answer` for that request. A call with this very
+    /// answer was journaled just before the end of its instance, and is dropped.
+    pub(crate) fn give_back(&self, mut call: Call, holder: &Holder, answer: &[u8]) {
+        // The entry stays, so its place must not remove it.
+        let id = call.place.take().map(|mut place| {
+            place.calls = Weak::new();
+            place.id
+        });
+        self.entries.lock().retain_mut(|entry| {
+            if Some(entry.id) == id {
+                entry.holders.retain(|own| *own != holder.id);
+            }
+            entry.holders.contains(&holder.id) || !entry.generation.has_body(answer)
+        });
+    }
+
     fn build_call(self: &Arc<Self>, id: u64, generation: Generation, holder: &Holder) -> Call {
         let place = Place {
             calls: Arc::downgrade(self),
@@ -197,6 +213,19 @@ mod tests {
         drop(taken);
         drop(calls.take_over(ASKED, &third).unwrap());
         assert!(calls.entries.lock().is_empty());
+    }
+
+    #[tokio::test]
+    async fn journaled_call_is_dropped_and_its_equal_stays() {
+        let calls = Arc::new(SentCalls::default());
+        let [_running, journaled] = [(); 2].map(|()| send_and_end(&calls, |_| ()));
+        journaled.push(b"answer");
+        journaled.complete();
+        let holder = calls.add_holder();
+        calls.give_back(calls.take_over(ASKED, &holder).unwrap(), &holder, b"answer");
+        let taken = calls.take_over(ASKED, &holder).unwrap();
+        assert!(taken.generation.find_completion_time().is_none());
+        assert!(calls.take_over(ASKED, &holder).is_none());
     }
 
     #[tokio::test]

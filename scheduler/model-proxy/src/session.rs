@@ -1,8 +1,13 @@
-//! The parts of a request's head that may name its session. `api` adds them to the fingerprint, so
+//! The parts of a request that may name its session. `api` adds them to the fingerprint, so
 //! that no request gets the answer of another session.
 
 use http::{HeaderName, HeaderValue, header, request};
+use serde_json::Value;
 
+/// The fields of a body that label its request, and change nothing in the answer.
+pub(crate) const LABEL_FIELDS: [&str; 3] = ["metadata", "client_metadata", "prompt_cache_key"];
+/// Labels with these parts in their names change when a client repeats its request.
+const VARYING_LABELS: [&str; 6] = ["attempt", "request", "retr", "time", "trace", "turn"];
 /// The headers that a client changes when it repeats a request. A `*` stands for any ending.
 const VARYING_HEADERS: [&str; 33] = [
     // The connection, and the form of the bodies.
@@ -50,6 +55,20 @@ pub(crate) fn list_session_marks(head: &request::Parts) -> Vec<String> {
     let query = head.uri.query().unwrap_or_default().to_owned();
     let marks = headers.into_iter().map(describe_header);
     Vec::from_iter([query].into_iter().chain(marks))
+}
+
+/// Lists the labels of a body that do not vary.
+pub(crate) fn list_labels(body: &Value) -> Value {
+    let list = |field: &str| match &body[field] {
+        Value::Null => Vec::new(),
+        Value::Object(labels) => {
+            let is_steady = |name: &str| !VARYING_LABELS.iter().any(|part| name.contains(part));
+            let steady = labels.iter().filter(|(name, _)| is_steady(name));
+            Vec::from_iter(steady.map(|(name, value)| (format!("{field}.{name}"), value.clone())))
+        }
+        label => vec![(field.to_owned(), label.clone())],
+    };
+    Value::Object(LABEL_FIELDS.into_iter().flat_map(list).collect())
 }
 
 fn is_varying(name: &HeaderName) -> bool {

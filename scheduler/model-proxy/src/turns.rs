@@ -52,15 +52,16 @@ impl<K: TurnKeeper> Turns<K> {
             has_earlier_call: earlier.is_some(),
         };
         let EndOfTurn { gate, journaled } = self.keeper.begin_boundary(&request, origin).await?;
-        let (call, feed) = match (journaled, abandoned.or(earlier)) {
-            (Some(answer), taken_over) => {
-                // The journal may have this very call, whose commit only seemed to fail.
-                taken_over.into_iter().for_each(|mut call| call.use_up());
-                feed.replay(&answer);
-                (Call::of_replay(fresh), None)
+        let (call, feed) = if let Some(answer) = journaled {
+            if let Some(call) = earlier {
+                self.calls.give_back(call, holder, &answer.body);
             }
-            (None, Some(call)) => (call, None),
-            (None, None) => (self.calls.enter(meaning, fresh, holder), Some(feed)),
+            feed.replay(&answer);
+            (Call::of_replay(fresh), None)
+        } else if let Some(call) = abandoned.or(earlier) {
+            (call, None)
+        } else {
+            (self.calls.enter(meaning, fresh, holder), Some(feed))
         };
         let (delivery, response) = Delivery::new(call, gate, self.holds_answers_whole);
         let (abandoned, instance_end) = (self.abandoned.clone(), holder.end.clone());

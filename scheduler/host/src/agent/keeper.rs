@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tidepool_model_proxy::{CallName, EndOfTurn, OpenCall, Origin, ProxyError};
 use tidepool_model_proxy::{TurnKeeper, TurnRequest};
 use tidepool_proto::ErrorKind;
-use tidepool_scheduler_core::awaited_calls::UNREAD;
+use tidepool_scheduler_core::awaited_calls::{CallKind, UNREAD};
 use tidepool_scheduler_core::engine::ModelLatencies;
 use tidepool_scheduler_core::journal::Asker;
 use tokio::sync::OwnedRwLockReadGuard;
@@ -51,7 +51,9 @@ impl TurnKeeper for Keeper {
     ) -> Result<EndOfTurn<Gate>, ProxyError> {
         let turn = self.build_turn(request)?;
         let (store, sandbox) = (&turn.instance.host.store, &turn.instance.sandbox);
-        let call = origin.peer.map(|_| self.calls.begin_call(request.name.0));
+        let call = origin
+            .peer
+            .map(|_| self.calls.begin_call(request.name.0, CallKind::Step));
         let under_way = self.wait_for_planned_stop(sandbox).await?;
         if !self.journal.is_loaded() {
             // A restored agent may ask before its restore is complete.
@@ -90,7 +92,8 @@ impl TurnKeeper for Keeper {
     }
 
     fn begin_call(&self, name: Option<CallName>) -> OpenCall {
-        Box::new(self.calls.begin_call(name.map_or(UNREAD, |name| name.0)))
+        let name = name.map_or(UNREAD, |name| name.0);
+        Box::new(self.calls.begin_call(name, CallKind::Side))
     }
 
     fn note_waiting_connection(&self) {

@@ -71,7 +71,7 @@ impl RunningProxy {
             Some(restored) => Some(host.store.open_notes(restored)?.calls),
             None => Some(Vec::new()),
         };
-        let calls = CallWatch::start(&sandbox.dir, of_checkpoint)?;
+        let calls = CallWatch::start(host, &sandbox.dir, of_checkpoint)?;
         let journal = Arc::new(Journal::new(sandbox.id));
         let keeper = Keeper {
             host: Arc::downgrade(host),

@@ -284,7 +284,7 @@ impl Foundation {
             events: EventLog::start(self.store.clone(), self.config.choose_host_name()),
             compat: machinery.compat,
             comebacks: Comebacks::open(self.state.root().join("comebacks"))?,
-            has_ended: false.into(),
+            has_ended: Arc::default(),
             images: machinery.images,
             models,
             teams: self.teams,

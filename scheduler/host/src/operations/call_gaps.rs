@@ -6,17 +6,16 @@ use std::time::Duration;
 use futures::future::join_all;
 use tidepool_egress::PATIENCE;
 use tidepool_proto::api::SandboxState;
-use tidepool_scheduler_core::awaited_calls::UNREAD;
+use tidepool_scheduler_core::awaited_calls::{CallKind, SIDE_CALL_MS};
 use tokio::sync::RwLockWriteGuard;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::host::Host;
 use crate::sandbox::Sandbox;
+use crate::sandbox::call_watch::ANY_CALL;
 
 /// A stop yields to so many calls: one that began at any moment, and one that followed an answer.
 const MAX_YIELDS: u32 = 2;
-/// The time for a request that has begun to become whole.
-const READ_TIME: Duration = Duration::from_secs(2);
 /// New connections wait meanwhile. The providers' SDKs give those up after 16 s.
 const RESTART_PATIENCE: Duration = Duration::from_secs(10);
 
@@ -51,7 +50,9 @@ impl GapSearch {
         let deadline = *self.deadline.get_or_insert(Instant::now() + PATIENCE);
         self.tries += 1;
         if let Some(calls) = sandbox.call_watch() {
-            let _ = timeout(READ_TIME, calls.wait_for_calls(|name| name == UNREAD)).await;
+            // A request that is not read yet counts as such a call too.
+            let finished = calls.wait_for_calls(&[CallKind::Side]);
+            let _ = timeout(Duration::from_millis(SIDE_CALL_MS), finished).await;
         }
         let no_requests = timeout_at(deadline, sandbox.model_requests.write()).await;
         CallGap {
@@ -67,9 +68,6 @@ pub(crate) async fn finish_calls_before_restart(host: &Host) {
     sandboxes.iter().for_each(|own| own.close_model_proxy());
     let running = (sandboxes.iter()).filter(|own| own.state() == SandboxState::Running);
     let watches = Vec::from_iter(running.filter_map(|own| own.call_watch()));
-    let finished = join_all(watches.iter().map(|calls| calls.wait_for_calls(|_| true)));
+    let finished = join_all(watches.iter().map(|calls| calls.wait_for_calls(ANY_CALL)));
     let _ = timeout(RESTART_PATIENCE, finished).await;
-    for calls in sandboxes.iter().filter_map(|own| own.call_watch()) {
-        calls.mark_ending();
-    }
 }

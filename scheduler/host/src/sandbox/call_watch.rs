@@ -11,15 +11,19 @@ use tidepool_basics::tasks;
 use tidepool_proto::api::{Incident, SandboxState};
 use tidepool_proto::mask::Disturbance;
 use tidepool_runtime::{ListenerPlace, SandboxError};
-use tidepool_scheduler_core::awaited_calls::{AwaitedCalls, CallId, CutCause, REPEAT_MS, UNREAD};
+use tidepool_scheduler_core::awaited_calls::{AwaitedCalls, CallId, CallKind, CutCause};
+use tidepool_scheduler_core::awaited_calls::{REPEAT_MS, UNREAD};
 use tokio::sync::watch;
 
+use crate::context::HostContext;
 use crate::disks::daemon_note::DaemonNote;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::Result;
 use crate::sandbox::Sandbox;
+use crate::sandbox::guard::TurnGuard;
 use crate::sandbox::members::INIT_TIME;
 
+pub(crate) const ANY_CALL: &[CallKind] = &[CallKind::Step, CallKind::Side];
 /// The time between two looks for a program that could still repeat a call.
 const PROGRAM_POLL: Duration = Duration::from_millis(250);
 
@@ -28,13 +32,16 @@ pub(crate) struct CallWatch {
     /// It has the names of the calls.
     note: DaemonNote,
     since: Instant,
-    /// The daemon is about to end, which cuts all open calls.
-    is_ending: AtomicBool,
+    has_daemon_ended: Arc<AtomicBool>,
 }
 
 impl CallWatch {
     /// `of_checkpoint` has the calls of the restored processes. It is `None` for an adoption.
-    pub(crate) fn start(dir: &SandboxDir, of_checkpoint: Option<Vec<u64>>) -> Result<Arc<Self>> {
+    pub(crate) fn start(
+        host: &HostContext,
+        dir: &SandboxDir,
+        of_checkpoint: Option<Vec<u64>>,
+    ) -> Result<Arc<Self>> {
         let (note, line) = DaemonNote::open(dir, "calls")?;
         let noted = Vec::from_iter(line.split(' ').filter_map(|name| name.parse().ok()));
         let (names, cause) = match of_checkpoint {
@@ -45,7 +52,7 @@ impl CallWatch {
             calls: watch::Sender::default(),
             note,
             since: Instant::now(),
-            is_ending: AtomicBool::new(false),
+            has_daemon_ended: host.has_ended.clone(),
         });
         for name in names {
             this.update(|calls, now| calls.add_cut(name, cause, now));
@@ -61,9 +68,9 @@ impl CallWatch {
     fn update<T>(&self, change: impl FnOnce(&mut AwaitedCalls, u64) -> T) -> T {
         let mut result = None;
         self.calls.send_modify(|calls| {
-            let before = calls.list();
-            result = Some(change(calls, self.now_ms()));
-            let names = calls.list();
+            let (before, now) = (calls.list(0), self.now_ms());
+            result = Some(change(calls, now));
+            let names = calls.list(now);
             if names != before {
                 let line = String::from_iter(names.values().map(|name| format!("{name} ")));
                 self.note.write(&line);
@@ -72,8 +79,8 @@ impl CallWatch {
         result.expect("the change has run")
     }
 
-    pub(crate) fn begin_call(self: &Arc<Self>, name: u64) -> WatchedCall {
-        let (id, repeats) = self.update(|calls, _| calls.begin(name));
+    pub(crate) fn begin_call(self: &Arc<Self>, name: u64, kind: CallKind) -> WatchedCall {
+        let (id, repeats) = self.update(|calls, now| calls.begin(name, kind, now));
         WatchedCall {
             watch: self.clone(),
             id,
@@ -108,26 +115,22 @@ impl CallWatch {
 
     /// See [`AwaitedCalls::list`].
     pub(crate) fn list(&self) -> BTreeMap<CallId, u64> {
-        self.calls.borrow().list()
+        self.calls.borrow().list(self.now_ms())
     }
 
     pub(crate) fn has_open_call(&self) -> bool {
-        self.calls.borrow().list_open().next().is_some()
+        self.calls.borrow().has_open_call(ANY_CALL, self.now_ms())
     }
 
-    /// Waits until `is_awaited` holds for the name of no open call.
-    pub(crate) async fn wait_for_calls(&self, is_awaited: fn(u64) -> bool) {
-        let is_over = |calls: &AwaitedCalls| !calls.list_open().any(is_awaited);
+    /// Waits until no call of these kinds is open. The caller limits that time.
+    pub(crate) async fn wait_for_calls(&self, kinds: &[CallKind]) {
+        let is_over = |calls: &AwaitedCalls| !calls.has_open_call(kinds, self.now_ms());
         let _ = self.calls.subscribe().wait_for(is_over).await;
     }
 
-    pub(crate) fn mark_ending(&self) {
-        self.is_ending.store(true, Ordering::Relaxed);
-    }
-
-    /// See [`AwaitedCalls::dismiss`].
-    pub(crate) fn dismiss(&self) {
-        self.update(AwaitedCalls::dismiss);
+    /// See [`AwaitedCalls::note_kill`].
+    pub(crate) fn note_kill(&self) {
+        self.update(AwaitedCalls::note_kill);
     }
 
     pub(crate) fn restart_waits(&self) {
@@ -168,7 +171,7 @@ pub(crate) struct WatchedCall {
 
 impl Drop for WatchedCall {
     fn drop(&mut self) {
-        let is_ending = self.watch.is_ending.load(Ordering::Relaxed);
+        let is_ending = self.watch.has_daemon_ended.load(Ordering::Relaxed);
         let cause = match self.outcome {
             Outcome::Answered => None,
             Outcome::Cut => Some(CutCause::Hold),
@@ -182,10 +185,7 @@ impl Sandbox {
     /// Waits until each cut call is repeated, or is known to mask. A result waits for this, since
     /// it may tell a reward. The caller holds no turn, which the repeated call may need.
     pub(crate) async fn wait_for_repeated_calls(&self) {
-        while let Some(watch) = self.call_watch()
-            && watch.is_undecided(&watch.calls.borrow())
-            && self.state() == SandboxState::Running
-        {
+        while let Some(watch) = self.find_undecided_calls() {
             let has_programs = tokio::time::timeout(INIT_TIME, self.has_programs()).await;
             if has_programs == Ok(false) {
                 return watch.update(|calls, _| calls.restart_waits(0));
@@ -194,6 +194,26 @@ impl Sandbox {
             let repeated = calls.wait_for(|calls| !watch.is_undecided(calls));
             let _ = tokio::time::timeout(PROGRAM_POLL, repeated).await;
         }
+    }
+
+    /// Begins the turn of a result, once no cut call is undecided.
+    pub(crate) async fn begin_turn_of_result(&self) -> TurnGuard<'_> {
+        loop {
+            self.wait_for_repeated_calls().await;
+            // A planned stop may have ended that wait with its freeze, and has thawed again by now.
+            let guard = self.begin_turn().await;
+            if self.find_undecided_calls().is_none() {
+                return guard;
+            }
+        }
+    }
+
+    fn find_undecided_calls(&self) -> Option<Arc<CallWatch>> {
+        let watch = self
+            .call_watch()
+            .filter(|_| self.state() == SandboxState::Running)?;
+        let is_undecided = watch.is_undecided(&watch.calls.borrow());
+        is_undecided.then_some(watch)
     }
 
     async fn has_programs(&self) -> bool {

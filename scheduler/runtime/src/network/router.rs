@@ -3,7 +3,7 @@
 
 use super::gate::Gate;
 use super::netns;
-use super::rules::{FILTER_PORT, HostFacts, PUBLIC_PRIORITY, list_closed, list_unreachable};
+use super::rules::{FILTER_PORT, PRIVATE_PRIORITY, PUBLIC_PRIORITY, list_unreachable};
 use super::waiting::ListenerPlace;
 use crate::config::Network;
 use crate::error::{Context, Result, blocking};
@@ -44,17 +44,16 @@ type NameFilter = dyn Fn(String) -> Pin<Box<dyn Future<Output = NameAnswer> + Se
 
 pub struct Router {
     path: PathBuf,
+    network: Network,
     listener: TcpListener,
     gate: Gate,
     closed: Mutex<Vec<Ipv4Net>>,
-    /// The addresses that a sandbox without private networks cannot reach.
-    not_public: Mutex<Vec<Ipv4Net>>,
     host_addresses: Mutex<Vec<Ipv4Net>>,
     name_filter: Mutex<Option<Arc<NameFilter>>>,
 }
 
 impl Router {
-    pub(super) async fn open(path: PathBuf) -> Result<Self> {
+    pub(super) async fn open(path: PathBuf, network: Network) -> Result<Self> {
         let open = || {
             let socket = TcpSocket::new_v4()?;
             io::Result::Ok((Gate::open(&socket)?, socket))
@@ -69,19 +68,18 @@ impl Router {
         };
         Ok(Self {
             path,
+            network,
             listener: listen().context(|| "cannot listen in a sandbox's router".into())?,
             gate,
             closed: Mutex::new(vec![Ipv4Net::default()]),
-            not_public: Mutex::default(),
             host_addresses: Mutex::new(vec![Ipv4Net::default()]),
             name_filter: Mutex::default(),
         })
     }
 
-    pub(super) fn set_closed(&self, closed: Vec<Ipv4Net>, facts: &HostFacts) {
+    pub(super) fn set_closed(&self, closed: Vec<Ipv4Net>, host_addresses: Vec<Ipv4Net>) {
         *self.closed.lock() = closed;
-        *self.not_public.lock() = list_closed(Network::Nat, facts);
-        *self.host_addresses.lock() = facts.addresses.clone();
+        *self.host_addresses.lock() = host_addresses;
     }
 
     pub fn find_listener(&self) -> Result<ListenerPlace> {
@@ -144,8 +142,12 @@ impl Router {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let socket = TcpSocket::new_v4()?;
-        if reach == HostReach::AsSandbox && !has_address(&self.not_public.lock()) {
-            mark_as_public(&socket)?;
+        match (reach, self.network) {
+            (HostReach::Host, _) => {}
+            (HostReach::Private, _) | (_, Network::PrivateNat) => {
+                set_priority(&socket, PRIVATE_PRIORITY)?
+            }
+            (HostReach::AsSandbox, _) => set_priority(&socket, PUBLIC_PRIORITY)?,
         }
         connect_socket(socket, to).await
     }
@@ -158,8 +160,8 @@ async fn connect_socket(socket: TcpSocket, to: SocketAddrV4) -> io::Result<TcpSt
 }
 
 /// Lets the host's rules drop its packets if the host translates their address to a closed address.
-fn mark_as_public(socket: &TcpSocket) -> io::Result<()> {
-    let (priority, length) = (PUBLIC_PRIORITY, size_of::<u32>() as libc::socklen_t);
+fn set_priority(socket: &TcpSocket, priority: u32) -> io::Result<()> {
+    let length = size_of_val(&priority) as libc::socklen_t;
     let (fd, value) = (socket.as_raw_fd(), (&raw const priority).cast());
     // SAFETY: the value has the given length, and outlives the call.
     match unsafe { libc::setsockopt(fd, libc::SOL_SOCKET, libc::SO_PRIORITY, value, length) } {

@@ -16,9 +16,10 @@ const DNS: &str = "meta l4proto { tcp, udp } th dport 53";
 const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
 /// The port in its router at which all TCP of a filtered sandbox arrives.
 pub(super) const FILTER_PORT: u16 = 7424;
-/// Marks the connections that the daemon makes to a public address in place of a sandbox. Unlike a
-/// firewall's mark, a priority takes no part in routing.
+/// These mark the connections that the daemon makes in place of a sandbox, without and with private
+/// networks. Unlike a firewall's mark, a priority takes no part in routing.
 pub(super) const PUBLIC_PRIORITY: u32 = 0x7424_0000;
+pub(super) const PRIVATE_PRIORITY: u32 = 0x7425_0000;
 /// Ends the connections that a sandbox had before it was filtered. Otherwise their clients hang. A
 /// client that only waits must get its server's next packet, since its acknowledgement is reset.
 pub(super) const RESET_OLD_CONNECTIONS: &str = r#"
@@ -55,7 +56,7 @@ impl HostFacts {
 
     /// Counts the rules of [`build_host_rules`]. A table with another number is replaced.
     pub(super) fn count_host_rules(&self) -> usize {
-        12 + 2 * self.name_servers.len()
+        16 + 2 * self.name_servers.len()
     }
 }
 
@@ -172,7 +173,8 @@ pub(super) fn build_host_rules(table: &str, host: &HostFacts) -> String {
     let forbidden = join_ranges(&list_forbidden(Network::Nat, host));
     let from = format!("iifname @{ALL_LINKS}");
     let to = format!("oifname @{ALL_LINKS}");
-    let public = format!("meta priority {:x}:0", PUBLIC_PRIORITY >> 16);
+    let [public, private] =
+        [PUBLIC_PRIORITY, PRIVATE_PRIORITY].map(|mark| format!("meta priority {:x}:0", mark >> 16));
     // With both protocols in one rule, `nft` could not load its own listing again.
     let allow = |server| {
         ["tcp", "udp"].map(|protocol| {
@@ -210,6 +212,10 @@ pub(super) fn build_host_rules(table: &str, host: &HostFacts) -> String {
                 type filter hook postrouting priority 0
                 {public} ip daddr {{ {forbidden} }} drop
                 {public} oifname "lo" drop
+                {public} oifname "{LINK_PREFIX}*" drop
+                {private} ip daddr {{ {unreachable} }} drop
+                {private} oifname "lo" drop
+                {private} oifname "{LINK_PREFIX}*" drop
             }}
         }}
         "#

@@ -69,7 +69,7 @@ impl ServedRoute {
     /// Supplies the router's rules and the resolver, where they are missing or outdated.
     async fn complete(&mut self, facts: &HostFacts) -> Result<()> {
         if self.is_filtered && self.router.get().is_none() {
-            let router = Router::open(self.route.router_path.clone()).await?;
+            let router = Router::open(self.route.router_path.clone(), self.route.network).await?;
             let _ = self.router.set(router.into());
             self.facts = None;
         }
@@ -77,7 +77,7 @@ impl ServedRoute {
             let rules = match self.router.get() {
                 Some(router) => {
                     let closed = list_closed(self.route.network, facts);
-                    router.set_closed(closed.clone(), facts);
+                    router.set_closed(closed.clone(), facts.addresses.clone());
                     build_filter_rules(&closed)
                 }
                 None => build_router_rules(self.route.network, facts),

@@ -70,10 +70,9 @@ impl EndedCommand {
         }
         let was_killed = !matches!(output.status, ExitStatus::Code(_));
         if let Some(calls) = sandbox.call_watch().filter(|_| was_killed) {
-            calls.dismiss();
+            calls.note_kill();
         }
-        sandbox.wait_for_repeated_calls().await;
-        let mut guard = sandbox.begin_turn().await;
+        let mut guard = sandbox.begin_turn_of_result().await;
         if let Some(next) = sandbox.joined_epochs.find_successor(&self.copy, &guard) {
             self.copy = next;
         }

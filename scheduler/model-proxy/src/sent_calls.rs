@@ -195,10 +195,18 @@ mod tests {
         let (feed, generation) = Feed::new(ModelApi::OpenAiChat, calls.memory.begin_reservation());
         let holder = calls.add_holder();
         let mut call = calls.enter(ASKED, generation, &holder);
-        assert!(calls.take_over(ASKED, &holder).is_none());
         act(&mut call);
         holder.end.cancel();
         feed
+    }
+
+    #[tokio::test]
+    async fn instance_does_not_take_over_its_own_call() {
+        let calls = Arc::new(SentCalls::default());
+        let (_feed, generation) = Feed::new(ModelApi::OpenAiChat, calls.memory.begin_reservation());
+        let holder = calls.add_holder();
+        let _call = calls.enter(ASKED, generation, &holder);
+        assert!(calls.take_over(ASKED, &holder).is_none());
     }
 
     #[tokio::test]

@@ -7,7 +7,14 @@ import time
 import urllib.request
 
 
-def ask(text="hi", retries=0, timeout=None, path="/v1/chat/completions", headers=None, **more):
+def ask(
+    text: str = "hi",
+    retries: int = 0,
+    timeout: float | None = None,
+    path: str = "/v1/chat/completions",
+    headers: dict[str, str] | None = None,
+    **more: object,
+) -> str:
     """Prints and returns the model's word, or `lost`."""
     body = json.dumps({"model": "m", "messages": [text], **more}).encode()
     request = urllib.request.Request(f"{sys.argv[1]}/llm{path}", body, headers or {})

@@ -10,7 +10,7 @@ from e2b import Sandbox, Secret, Template
 from conftest import expect, long
 from hosts import E2B_KEY, OPS
 from launcher import wait_until
-from outside import FORBIDDEN
+from outside import FORBIDDEN, PRIVATE
 
 ECHO_HOST = """import http.server as h
 class Echo(h.BaseHTTPRequestHandler):
@@ -63,7 +63,7 @@ def test_e2b_network_with_secrets_updates_and_private_ports(url, client, outside
         assert "localhost:8000" in web.get(url).text
 
 
-def test_e2b_sandbox_gets_rules_later_and_an_agent_from_its_metadata(url, client):
+def test_e2b_sandbox_gets_rules_later_and_an_agent_from_its_metadata(url, client, outside):
     sandbox = Sandbox.create("root", 3600)
     box, forbidden = client.get(sandbox.sandbox_id), f"ask('http://{FORBIDDEN}/echo')"
     sandbox.update_network({})
@@ -71,11 +71,16 @@ def test_e2b_sandbox_gets_rules_later_and_an_agent_from_its_metadata(url, client
     sandbox.update_network({"allow_out": ["api.good.test"], "deny_out": ["0.0.0.0/0"]})
     expect(box, ("ask('/echo')", "200"), (forbidden, "403"))
 
-    metadata = {"tidepool.agent": "other", "tidepool.model_at": "inner.good.test, @models"}
+    metadata = {"tidepool.agent": "other", "tidepool.model_at": "api.good.test, @models"}
+    metadata["tidepool.model_at"] += ",inner.good.test"
     sandbox = Sandbox.create("root", 3600, metadata=metadata, allow_internet_access=False)
     box = client.get(sandbox.sandbox_id)
     assert (box.describe().agent, box.describe().model_at[1]) == ("other", "@models")
-    expect(box, ("ask('https://inner.good.test/echo')", "200"), (forbidden, "403"))
+    expect(box, ("ask('/echo')", "200"), (forbidden, "403"))
+    # The shared key opens no private server.
+    inner = "import urllib.request as r; r.urlopen('http://inner.good.test/echo')"
+    assert box.exec(["python3", "-c", inner]).code != 0
+    assert PRIVATE not in outside.contacts
 
 
 @long

@@ -71,6 +71,7 @@ fn respond(head: &[String], has_notice: bool) -> (u16, String) {
             }
             json!({"action": "terminate", "time": "2100-01-01T00:00:00Z"}).to_string()
         }
+        "/latest/meta-data/autoscaling/target-lifecycle-state" if has_session => "InService".into(),
         "/computeMetadata/v1/instance/preempted" if has("Metadata-Flavor: Google") => {
             has_notice.to_string().to_uppercase()
         }

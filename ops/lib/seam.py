@@ -35,7 +35,7 @@ RECORD_FIELD = "criu_timeout"
 SHARED = re.compile(
     r"Sandbox(Spec|Name|Error|Freezer)|HostMount|Network|Total(Limits|Memory)|Shortcuts?"
     r"|InitClient|INIT_PORT\w*|Key|Job\w*|LogPiece|Finished|ExitStatus|ErrorKind|SignalScope"
-    r"|NetworkProblem|LinkRange|Router|NameAnswer|Traffic|join_helper_cgroup"
+    r"|NetworkProblem|LinkRange|Router|NameAnswer|Traffic|ListenerPlace|join_helper_cgroup"
     r"|list_search_domains|BoundDir|AS_SERVICE|TMPFS_PREFIX|WITHOUT_LOGIN|PIPED_SSH_PREFIX"
 )
 RUNTIME_PATH = re.compile(r"\btidepool_runtime\b(?:::(\{[^}]*\}|\w+))?")
@@ -48,11 +48,13 @@ RULES = {
     CONTAINER: ("config.rs", "error.rs"),
     # These choose a back end. All others ask the chosen one.
     r"\bis_container\(": ("operations/", "builds/"),
-    # These look at helpers of the host, its own pod, and the callers of its own file system.
+    # These look at helpers of the host, its own pod, and the callers of its own file system. One
+    # file keeps that directory from mounts.
     r'/proc(/\{|/?")': (
         "membership/lease_guard/",
         "disks/detached_mount.rs",
         "images/hook.rs",
+        "state/lent_paths.rs",
         "state/pod.rs",
     ),
     r'\.merged\(\)|(join|push)\("(upper|merged)\b': ("disks/sandbox_dir.rs", "images/trial.rs"),

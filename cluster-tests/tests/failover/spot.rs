@@ -114,3 +114,74 @@ fn spot_host_has_only_a_hosts_rights_and_evacuates_at_the_notice_of_each_cloud()
     assert_eq!(host_of(fleet.host(0), "a"), 0);
     fleet.drop_removed_host();
 }
+
+/// Returns a drained lasting host, and the token for the spot host that has yet to start.
+fn prepare_empty_fleet(minutes: &str) -> (Fleet, String) {
+    let mut fleet = Fleet::new(1);
+    let invite = ["host", "invite", "--spot", "--minutes", minutes];
+    fleet.add_lone_host();
+    fleet.host_mut(1).stop();
+    fleet.host(0).cli(["host", "drain", "host-0"]).json();
+    let invitation = fleet.host(0).cli(invite).json();
+    (fleet, invitation["token"].as_str().unwrap().into())
+}
+
+#[test]
+fn work_waits_for_the_first_host_and_a_notice_saves_what_no_host_takes() {
+    let (mut fleet, token) = prepare_empty_fleet("600");
+    let create = ["sandbox", "create", "a", "small"];
+    let refused = fleet.host(0).cli(create);
+    assert!(refused.stdout.contains("no_room"), "{refused:?}");
+    let mut creation = fleet.host(0).command(create.iter().chain(&["--wait=10m"]));
+    let creation = creation.stdout(Stdio::piped()).spawn().unwrap();
+    wait_until("the creation waits", || {
+        fleet.host(0).cli(["status"]).json()["memory"]["waiting"] == 1
+    });
+    let imitation = CloudImitation::start(&fleet.open_host_network(1));
+    configure(fleet.host_mut(1), "gcp", &token, &imitation);
+    fleet.host_mut(1).start();
+    let id = id_of(&CommandOutput::wait_for(creation).json());
+
+    let mut command = fleet
+        .host(0)
+        .command(["exec", "a", "--", "sh", "-c", GATED]);
+    let command = command.stdout(Stdio::piped()).spawn().unwrap();
+    let runs = fleet.host(1).upper_dir(&id).join("root/runs");
+    wait_until("the command runs", || runs.exists());
+    imitation.set_notice(true);
+    wait_until("the sandbox is saved, and has ended", || !runs.exists());
+    fleet.kill_machine(1);
+    fleet
+        .host(0)
+        .cli(["host", "drain", "host-0", "--undo"])
+        .json();
+    fleet.host(0).exec("a", "touch /root/go");
+    let result = CommandOutput::wait_for(command).json();
+    assert_eq!(stdout_of(&result), "began\n", "{result}");
+    assert!(!result.to_string().contains("second_run"), "{result}");
+    imitation.set_notice(false);
+    fleet.host_mut(1).start();
+}
+
+#[test]
+#[ignore = "waits for a token to expire"]
+fn spot_host_leaves_before_the_end_of_its_token_and_is_then_shut_out() {
+    let (mut fleet, token) = prepare_empty_fleet("1");
+    let imitation = CloudImitation::start(&fleet.open_host_network(1));
+    configure(fleet.host_mut(1), "none", &token, &imitation);
+    fleet.host_mut(1).start();
+    fleet.host(0).create("a");
+    fleet.host(0).exec("a", super::TICKER);
+    fleet
+        .host(0)
+        .cli(["host", "drain", "host-0", "--undo"])
+        .json();
+    wait_for_state(&fleet, None);
+    let log = fleet.host(1).log();
+    assert!(log.contains("its token ends") && log.contains("has expired"));
+    assert_eq!(host_of(fleet.host(0), "a"), 0);
+    let ticking = fleet.host(0).exec("a", super::IS_TICKING);
+    assert_eq!(stdout_of(&ticking), "alive\n");
+    assert!(!ticking.to_string().contains("failover"), "{ticking}");
+    fleet.drop_removed_host();
+}

@@ -98,6 +98,9 @@ pub struct TokenInfo {
     pub name: String,
     pub read_only: bool,
     pub created_ms: u64,
+    /// Its maker, as events name it. A token from before 0.7 has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_by: Option<String>,
     pub expires_ms: Option<u64>,
     pub revoked_ms: Option<u64>,
     /// Present only at its creation: the cluster keeps a hash.

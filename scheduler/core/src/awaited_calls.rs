@@ -1,5 +1,5 @@
 //! The calls to a model that the programs of one instance wait for, or have to repeat. The host's
-//! `sandbox/call_watch.rs` drives this. See `docs/design/111-model-calls.md`.
+//! `sandbox/call_watch.rs` drives this. See `docs/design/112-model-calls.md`.
 //!
 //! Time is an argument, in milliseconds of the caller's clock.
 

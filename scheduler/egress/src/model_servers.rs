@@ -1,20 +1,12 @@
 //! The servers whose steps end turns: the setting `model_at` of a sandbox, a team or a host.
 
+pub use tidepool_proto::addresses::Reach;
 use tidepool_proto::addresses::is_public;
 
 use crate::models::{PRESET, parse_preset};
 use crate::target::{Hosts, Pattern};
 
 const MAX_SERVERS: usize = 32;
-
-/// The addresses at which a server may be reached. Link-local addresses are never among them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reach {
-    Public,
-    Private,
-    /// Also the addresses of the sandbox's own host.
-    Host,
-}
 
 #[derive(Debug, Clone)]
 pub(crate) struct ModelServer {
@@ -64,10 +56,27 @@ pub fn names_private_address(text: &str) -> bool {
     matches!(hosts, Ok(Hosts::Range(range)) if !is_public(range.addr().into()))
 }
 
+/// Explains a text that is no pattern, unless it is a URL.
+fn name_fault(text: &str) -> Option<&'static str> {
+    let port = text.rsplit_once(':').map_or("", |(_, port)| port);
+    if text.contains(',') {
+        Some("give each server as a value of its own, without commas")
+    } else if text.contains('/') {
+        None
+    } else if text.matches(':').count() > 1 {
+        Some("sandboxes have no IPv6; name an IPv4 address or a name that has one")
+    } else if port.parse::<u64>().is_ok_and(|n| !(1..=65535).contains(&n)) {
+        Some("a port is a number from 1 to 65535")
+    } else {
+        None
+    }
+}
+
 fn parse_server(text: &str) -> Result<Pattern, String> {
     let refuse = |why: &str| format!("\"{text:.80}\" cannot name a model server: {why}");
     let advice = format!("write HOST or HOST:PORT without a scheme or a path, or {PRESET}");
-    let pattern = Pattern::parse(text).map_err(|_| refuse(&advice))?;
+    let pattern = Pattern::parse(text);
+    let pattern = pattern.map_err(|_| refuse(name_fault(text).unwrap_or(&advice)))?;
     let is_inner = match &pattern.hosts {
         Hosts::Below(end) if end.is_empty() => return Err(refuse(&advice)),
         Hosts::Range(range) if range.prefix_len() < 8 => return Err(refuse(&advice)),
@@ -89,6 +98,19 @@ fn parse_server(text: &str) -> Result<Pattern, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn refusal_names_its_cause() {
+        for (text, cause) in [
+            ("a:80,b:80", "commas"),
+            ("[fd00::1]:80", "IPv6"),
+            ("gpu:82000", "65535"),
+            ("http://gpu:80", "scheme"),
+        ] {
+            let refusal = check_model_servers(&[text.into()]).unwrap_err();
+            assert!(refusal.contains(cause), "{refusal}");
+        }
+    }
 
     #[test]
     fn preset_stays_public_and_unreachable_servers_are_refused() {

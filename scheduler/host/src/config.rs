@@ -10,6 +10,7 @@ use ipnet::Ipv4Net;
 use tidepool_image_registry::{Mirror, RegistrySettings};
 use tidepool_inspector::ProbeSet;
 use tidepool_outbound::Outbound;
+use tidepool_proto::addresses::Reach;
 use tidepool_proto::api::Isolation;
 use tidepool_proto::needs;
 use tidepool_proto::size::parse_size;
@@ -17,7 +18,7 @@ use tidepool_proto::teams::is_team_name;
 use tidepool_scheduler_core::turn::Durability;
 use tidepool_startup::address::{Address, parse_listen_address};
 use tidepool_startup::lifetime::parse_lifetime;
-use tidepool_startup::seconds::parse_seconds;
+use tidepool_startup::seconds::{parse_seconds, parse_shown_time, parse_time};
 use tidepool_store_backup::{CredentialSource, Location};
 use tidepool_store_node::UpkeepOptions;
 
@@ -76,12 +77,12 @@ impl Probes {
 pub struct LimitOptions {
     /// Memory limit of sandboxes that are created without --memory [default: a quarter of the
     /// memory; 1GiB for a microVM]
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_limit)]
     pub sandbox_memory: Option<u64>,
 
     /// Memory of all sandboxes together. Above this limit, some sandboxes move to other hosts or
     /// wait [default: 7/8 of the memory, less --dump-memory]
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_limit)]
     pub total_memory: Option<u64>,
 
     /// Maximum number of processes and threads in sandboxes that are created without --pids
@@ -91,7 +92,7 @@ pub struct LimitOptions {
 
     /// Disk limit of sandboxes that are created without --disk [default: 20 GiB, or a quarter of
     /// the disk]
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_limit)]
     pub sandbox_disk: Option<u64>,
 
     /// Space on the state directory's disk that sandboxes must leave free for the store [default: 5
@@ -165,7 +166,7 @@ impl RegistryOptions {
             insecure: self.registry_insecure.clone(),
             root_certificates: self.registry_ca.clone(),
             logins: self.docker_config.as_ref().map(|d| d.join("config.json")),
-            public_only: false,
+            reach: Some(Reach::Host),
         }
     }
 }
@@ -183,7 +184,7 @@ pub struct AnswerOptions {
     pub slow_checkpoint: SlowCheckpoint,
 
     /// How long a model's response waits for its checkpoint before the checkpoint counts as slow
-    #[arg(long, value_name = "TIME", default_value = "30s")]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_shown_time)]
     pub checkpoint_limit: humantime::Duration,
 }
 
@@ -245,8 +246,18 @@ pub enum BucketAddressing {
     Virtual,
 }
 
+fn parse_limit(text: &str) -> Result<u64, String> {
+    let bytes = parse_size(text)?;
+    if bytes < 1 << 20 {
+        return Err(format!(
+            "no sandbox fits into {bytes} bytes; write a size with its unit, such as 48GiB"
+        ));
+    }
+    Ok(bytes)
+}
+
 fn parse_backup_interval(text: &str) -> Result<Duration, String> {
-    let interval = humantime::parse_duration(text).map_err(|e| e.to_string())?;
+    let interval = parse_time(text)?;
     if !(1..=366 * 24 * 3600).contains(&interval.as_secs()) {
         return Err("choose a time from 1s to 366d".into());
     }
@@ -311,7 +322,7 @@ fn parse_model_server(text: &str) -> Result<String, String> {
 }
 
 fn parse_idle_limit(text: &str) -> Result<humantime::Duration, String> {
-    let limit = humantime::parse_duration(text).map_err(|e| e.to_string())?;
+    let limit = parse_time(text)?;
     if !(1..=24 * 3600).contains(&limit.as_secs()) {
         return Err("choose a time from 1s to 24h".into());
     }
@@ -509,6 +520,11 @@ pub struct Config {
     #[arg(long, value_name = "TEAM", value_parser = parse_team)]
     pub confine_users: Option<String>,
 
+    /// Directory or file that sandboxes may mount and that users may import, with all paths below
+    /// it, or `none`. May be repeated [default: all paths].
+    #[arg(long, value_name = "PATH", value_parser = parse_lent_path)]
+    pub lend_path: Vec<PathBuf>,
+
     /// Address on which the embedded store listens [default: the address of --listen, else a free
     /// port of 127.0.0.1].
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
@@ -595,7 +611,7 @@ pub struct Config {
     pub limits: LimitOptions,
 
     /// How long an image that no sandbox uses stays on this host, unless the disk runs short.
-    #[arg(long, value_name = "TIME", default_value = "24h")]
+    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_shown_time)]
     pub keep_images: humantime::Duration,
 
     /// Which files of an image this host fetches.
@@ -606,18 +622,18 @@ pub struct Config {
     pub registries: RegistryOptions,
 
     /// Checkpoints and stops a sandbox that has been paused for this long [default: never].
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", value_parser = parse_shown_time)]
     pub stop_paused_after: Option<humantime::Duration>,
 
     /// Puts a sandbox to sleep after it has been idle for this long; 0s means never. An idle
     /// sandbox has no request, asks no model, exchanges no data with the outside, and uses under 1
     /// % of a CPU. The next request wakes the sandbox.
-    #[arg(long, value_name = "TIME", default_value = "0s")]
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_shown_time)]
     pub sleep_after: humantime::Duration,
 
     /// Checkpoints a sandbox whose background processes have run, once the sandbox has had no
     /// command and no turn for this long; 0s means never.
-    #[arg(long, value_name = "TIME", default_value = "30s")]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_shown_time)]
     pub checkpoint_idle_after: humantime::Duration,
 
     /// Masks a sandbox that others keep from its CPUs for more than this share of the time in which
@@ -686,6 +702,14 @@ fn parse_private_range(text: &str) -> Result<Ipv4Net, &'static str> {
     range.ok_or("name an IPv4 network by its first address, such as 203.0.113.0/24")
 }
 
+/// The value of `--lend-path` that lends nothing.
+pub(crate) const NO_PATH: &str = "none";
+
+fn parse_lent_path(text: &str) -> Result<PathBuf, &'static str> {
+    let path = (text == NO_PATH || text.starts_with('/')).then(|| text.into());
+    path.ok_or("name an absolute path, or none")
+}
+
 fn parse_api_key(key: &str) -> Result<String, &'static str> {
     if key.len() < 16 {
         return Err("a key has at least 16 characters; try e2b_$(openssl rand -hex 20)");
@@ -737,6 +761,24 @@ mod tests {
     use tidepool_startup::config_file::{list_keys, parse_options};
 
     use super::*;
+
+    #[test]
+    fn size_without_a_unit_is_refused_by_its_key() {
+        for key in ["total-memory", "sandbox-memory", "sandbox-disk"] {
+            let refusal = Config::try_parse_from(["host", &format!("--{key}=48")]).unwrap_err();
+            assert!(refusal.to_string().contains(key), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn error_of_syntax_has_its_position_and_no_secret() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "spot = 'aws'\njoin = very_secret\n").unwrap();
+        let arguments = ["host".into(), "--config".into(), file.path().into()];
+        let text = parse_options::<Config>(arguments).unwrap_err().to_string();
+        assert!(text.contains("line 2, column 8"), "{text}");
+        assert!(!text.contains("very_secret"), "{text}");
+    }
 
     #[test]
     fn packaged_file_shows_every_option_with_a_valid_value() {

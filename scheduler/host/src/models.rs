@@ -6,6 +6,8 @@ use std::sync::OnceLock;
 
 use tidepool_model_proxy::{KeySource, PLACEHOLDER_KEY, Services, Upstream};
 use tidepool_outbound::Outbound;
+use tidepool_proto::addresses::Reach;
+use tidepool_proto::teams::find_team;
 use tidepool_scheduler_core::agents::list_service_variables;
 
 use crate::config::ModelOptions;
@@ -17,6 +19,9 @@ pub(crate) struct ModelAccess {
     outbound: Outbound,
     /// Made on first use, since it reads all root certificates of the machine.
     upstream: OnceLock<Upstream>,
+    /// The clients for the URLs of teams, and of other callers.
+    for_teams: OnceLock<Upstream>,
+    for_users: OnceLock<Upstream>,
 }
 
 impl ModelAccess {
@@ -39,11 +44,29 @@ impl ModelAccess {
             services,
             outbound,
             upstream: OnceLock::new(),
+            for_teams: OnceLock::new(),
+            for_users: OnceLock::new(),
         })
     }
 
     pub(crate) fn upstream(&self) -> &Upstream {
         self.upstream.get_or_init(|| Upstream::new(&self.outbound))
+    }
+
+    /// Returns a client for each URL of the sandbox with this full name.
+    pub(crate) fn list_own_upstreams(
+        &self,
+        sandbox: &str,
+        urls: &BTreeMap<String, String>,
+    ) -> BTreeMap<String, Upstream> {
+        // A team names URLs only with the grant for private networks.
+        let (upstream, reach) = match find_team(sandbox) {
+            Some(_) => (&self.for_teams, Reach::Private),
+            None => (&self.for_users, Reach::Host),
+        };
+        let build = || Upstream::with_guard(&self.outbound, Some(self.outbound.build_guard(reach)));
+        let pair = |service: &String| (service.clone(), upstream.get_or_init(build).clone());
+        urls.keys().map(pair).collect()
     }
 
     /// Lists the services of this host, replaced or extended by those of a sandbox.

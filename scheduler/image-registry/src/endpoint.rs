@@ -129,10 +129,9 @@ impl Endpoint {
 fn build_client(settings: &RegistrySettings, server: &str) -> Result<Client> {
     let outbound = settings.outbound.with_roots(&settings.root_certificates);
     let outbound = outbound.map_err(|e| RegistryError::new(ErrorKind::Failed, e.to_string()))?;
-    let client = if settings.allows_private_addresses(server) {
-        outbound.prepare_client()
-    } else {
-        outbound.prepare_public_client()
+    let client = match settings.choose_reach(server) {
+        Some(reach) => outbound.prepare_guarded_client(reach),
+        None => outbound.prepare_client(),
     };
     Ok(client
         .connect_timeout(CONNECT_TIME)

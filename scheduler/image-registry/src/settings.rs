@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use tidepool_outbound::Outbound;
+use tidepool_proto::addresses::Reach;
 
 use crate::reference::parse_default;
 
@@ -21,8 +22,8 @@ pub struct RegistrySettings {
     pub root_certificates: Vec<PathBuf>,
     /// Docker's `config.json`, with the host's own accounts.
     pub logins: Option<PathBuf>,
-    /// Only mirrors and the `allowed` registries may have private addresses.
-    pub public_only: bool,
+    /// The reach of the caller. It does not limit mirrors and the `allowed` registries.
+    pub reach: Option<Reach>,
 }
 
 impl RegistrySettings {
@@ -30,12 +31,12 @@ impl RegistrySettings {
         self.allowed.is_empty() || self.allowed.iter().any(|allowed| allowed == registry)
     }
 
-    pub(crate) fn allows_private_addresses(&self, server: &str) -> bool {
+    pub(crate) fn choose_reach(&self, server: &str) -> Option<Reach> {
         let mut named = self
             .allowed
             .iter()
             .chain(self.mirrors.iter().map(|mirror| &mirror.host));
-        !self.public_only || named.any(|named| named == server)
+        self.reach.filter(|_| !named.any(|named| named == server))
     }
 
     pub(crate) fn allows_plain_http(&self, registry: &str) -> bool {

@@ -1,5 +1,6 @@
 //! The connections of `upstream` to model services, by the host's [`Outbound`] policy.
 
+use std::net::SocketAddr;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -7,10 +8,11 @@ use futures::future::BoxFuture;
 use http::Uri;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::Intercept;
 use hyper_util::rt::TokioIo;
-use tidepool_outbound::Outbound;
+use tidepool_outbound::{AddressGuard, Outbound};
 use tokio::net::TcpStream;
 use tower_service::Service;
 
@@ -22,19 +24,45 @@ const PROBE_TIME: Duration = Duration::from_secs(30);
 
 pub(crate) type Connector = HttpsConnector<Dialer>;
 
-pub(crate) fn build_connector(outbound: &Outbound) -> Connector {
-    let mut tcp = HttpConnector::new();
-    // Accept `https` URLs too: the connector below adds TLS.
+fn configure<R>(mut tcp: HttpConnector<R>) -> HttpConnector<R> {
+    // Accept `https` URLs too: the outer connector adds TLS.
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
     tcp.set_keepalive(Some(PROBE_TIME));
     tcp.set_connect_timeout(Some(CONNECT_TIME));
+    tcp
+}
+
+pub(crate) fn build_connector(outbound: &Outbound, guard: Option<AddressGuard>) -> Connector {
+    let tcp = configure(HttpConnector::new());
     let outbound = outbound.clone();
     HttpsConnectorBuilder::new()
         .with_tls_config(outbound.build_tls_config())
         .https_or_http()
         .enable_http1()
-        .wrap_connector(Dialer { tcp, outbound })
+        .wrap_connector(Dialer {
+            tcp,
+            outbound,
+            guard,
+        })
+}
+
+#[derive(Clone)]
+struct GuardedResolver(AddressGuard);
+
+impl Service<Name> for GuardedResolver {
+    type Response = std::vec::IntoIter<SocketAddr>;
+    type Error = std::io::Error;
+    type Future = BoxFuture<'static, std::io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, name: Name) -> Self::Future {
+        let guard = self.0.clone();
+        Box::pin(async move { Ok(guard.resolve(name.as_str()).await?.into_iter()) })
+    }
 }
 
 /// Opens a TCP connection to a service, or a tunnel to it.
@@ -42,6 +70,8 @@ pub(crate) fn build_connector(outbound: &Outbound) -> Connector {
 pub(crate) struct Dialer {
     tcp: HttpConnector,
     outbound: Outbound,
+    /// It is absent for the services that the host's options name.
+    guard: Option<AddressGuard>,
 }
 
 impl Service<Uri> for Dialer {
@@ -58,10 +88,18 @@ impl Service<Uri> for Dialer {
         let is_encrypted = url.scheme_str() == Some("https");
         let proxy = self.outbound.choose_proxy(&url).filter(|_| is_encrypted);
         let mut tcp = self.tcp.clone();
+        let guard = self.guard.clone();
         Box::pin(async move {
-            match proxy {
-                Some(proxy) => open_tunnel(tcp, &proxy, url).await,
-                None => Ok(tcp.call(url).await?),
+            if let Some(guard) = &guard {
+                guard.check_literal(url.host().unwrap_or(""))?;
+            }
+            match (proxy, guard) {
+                (Some(proxy), _) => open_tunnel(tcp, &proxy, url).await,
+                (None, Some(guard)) => {
+                    let guarded = HttpConnector::new_with_resolver(GuardedResolver(guard));
+                    Ok(configure(guarded).call(url).await?)
+                }
+                (None, None) => Ok(tcp.call(url).await?),
             }
         })
     }

@@ -1,6 +1,7 @@
 //! Routes the requests of agents, which may be hostile. The host's `agent/` creates a
 //! `ModelProxy` for each sandbox with an agent or a model server.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,6 +42,8 @@ impl Default for ProxyLimits {
 /// The settings of a [`ModelProxy`].
 pub struct ProxySettings {
     pub upstream: Upstream,
+    /// The clients of the services whose URLs the sandbox's creator has chosen.
+    pub own_upstreams: BTreeMap<String, Upstream>,
     pub services: Services,
     /// Without it, the sandbox may use all services and their keys.
     pub check_use: Option<UseCheck>,
@@ -63,6 +66,7 @@ pub(crate) struct Connection {
 
 /// A request whose URL and key are those of its service.
 struct RoutedRequest {
+    upstream: Upstream,
     head: request::Parts,
     target: RequestTarget,
     /// The host's key, if the request carries it.
@@ -72,8 +76,13 @@ struct RoutedRequest {
 }
 
 impl RoutedRequest {
-    async fn send(self, upstream: Upstream, body: Body) -> Result<Response<Body>, ProxyError> {
-        send_masked(upstream, self.key, Request::from_parts(self.head, body)).await
+    async fn send(self, body: Body) -> Result<Response<Body>, ProxyError> {
+        send_masked(
+            self.upstream,
+            self.key,
+            Request::from_parts(self.head, body),
+        )
+        .await
     }
 }
 
@@ -92,6 +101,7 @@ async fn send_masked(
 /// A proxy for the agents of one instance of a sandbox.
 pub struct ModelProxy<K> {
     upstream: Upstream,
+    own_upstreams: BTreeMap<String, Upstream>,
     services: Services,
     check_use: Option<UseCheck>,
     pub(crate) limits: ProxyLimits,
@@ -104,6 +114,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
     pub fn new(settings: ProxySettings, keeper: K) -> Arc<Self> {
         Arc::new(Self {
             upstream: settings.upstream,
+            own_upstreams: settings.own_upstreams,
             services: settings.services,
             check_use: settings.check_use,
             limits: settings.limits,
@@ -150,7 +161,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
             Endpoint::Other => {}
         }
         let open = unread.map(|_unread| self.begin_other_call(&request.target.path));
-        let response = request.send(self.upstream.clone(), body).await?;
+        let response = request.send(body).await?;
         Ok(hold_for_body(response, open))
     }
 
@@ -170,6 +181,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
             return Err(ProxyError::refuse(StatusCode::NOT_FOUND, reason));
         };
         head.uri = route.url;
+        let upstream = self.own_upstreams.get(&service).unwrap_or(&self.upstream);
         let key = insert_key(&mut head, route.key).await?;
         let permit = Permit {
             check: self.check_use.clone(),
@@ -180,6 +192,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
         };
         permit.confirm().await?;
         Ok(RoutedRequest {
+            upstream: upstream.clone(),
             key,
             permit,
             connection: head.extensions.remove(),
@@ -195,7 +208,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
         body: Body,
         unread: Option<OpenCall>,
     ) -> Result<Response<Body>, ProxyError> {
-        let upstream = self.upstream.clone();
+        let upstream = request.upstream;
         let path = unread.as_ref().map(|_| request.target.path.clone());
         let key = request.key;
         let send = move |request| send_masked(upstream, key, request);
@@ -235,7 +248,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
         let connection = request.connection.take();
         let (target, key) = (request.target.clone(), request.key.clone());
         let permit = request.permit.clone();
-        let mut response = request.send(self.upstream.clone(), body).await?;
+        let mut response = request.send(body).await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let peer = connection.as_ref().map(|connection| connection.peer);
             let relay = Relay::new(self.turns.clone(), target, key, peer);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use tidepool_outbound::Outbound;
+use tidepool_outbound::{AddressGuard, Outbound};
 
 use crate::egress::{Connector, build_connector};
 use crate::{Body, ProxyError, box_body};
@@ -16,9 +16,13 @@ pub struct Upstream(Client<Connector, Body>);
 
 impl Upstream {
     pub fn new(outbound: &Outbound) -> Self {
+        Self::with_guard(outbound, None)
+    }
+
+    pub fn with_guard(outbound: &Outbound, guard: Option<AddressGuard>) -> Self {
         let mut client = Client::builder(TokioExecutor::new());
         client.pool_timer(TokioTimer::new());
-        Self(client.build(build_connector(outbound)))
+        Self(client.build(build_connector(outbound, guard)))
     }
 
     pub(crate) async fn send(

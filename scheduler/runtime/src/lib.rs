@@ -98,7 +98,7 @@ pub use inits::Inits;
 pub use link_range::LinkRange;
 pub use network::firewall::{NetworkProblem, check_firewall};
 pub use network::resolv_conf::list_search_domains;
-pub use network::router::{HostReach, NameAnswer, Router};
+pub use network::router::{NameAnswer, Router};
 pub use network::traffic::Traffic;
 pub use network::unread_bytes::count_unread_bytes;
 pub use network::waiting::ListenerPlace;

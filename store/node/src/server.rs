@@ -21,6 +21,7 @@ use tokio::time::timeout;
 use crate::api::{self, Api, ApiResponse, roles};
 use crate::context::NodeContext;
 use crate::membership::cluster;
+use crate::membership::expiry::wait_for_expiry;
 use crate::membership::pki::{Caller, Role};
 use crate::request_error::RequestError;
 use crate::request_memory::{RequestMemory, Reservation, Share};
@@ -110,8 +111,15 @@ impl Server {
         let share = self.request_memory.share_of(&caller);
         // Dropping the set aborts the requests of a closed connection. Clients repeat them.
         let mut requests = JoinSet::new();
+        let mut expiry = std::pin::pin!(wait_for_expiry(&self.context, &connection));
         loop {
-            match connection.accept_bi().await {
+            let accepted = tokio::select! {
+                accepted = connection.accept_bi() => accepted,
+                () = &mut expiry => {
+                    return refuse(&format!("certificate {} has expired", caller.serial.short()));
+                }
+            };
+            match accepted {
                 Ok(_) if self.context.revocations.contains(&caller.serial) => {
                     return refuse(&format!(
                         "certificate {} was revoked",

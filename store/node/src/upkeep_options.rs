@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, FromArgMatches};
 use tidepool_proto::api::retention::{Expiry, Keep, SetRule};
 use tidepool_proto::size::parse_size;
+use tidepool_startup::seconds::parse_time;
 use tidepool_store_client::operator::retention::check_automation;
 
 const RULE_KEYS: &str =
@@ -49,7 +50,7 @@ impl Default for UpkeepOptions {
 }
 
 fn parse_interval(text: &str) -> Result<Duration, String> {
-    let time = humantime::parse_duration(text).map_err(|e| e.to_string())?;
+    let time = parse_time(text)?;
     if !(1..=3650 * 24 * 3600).contains(&time.as_secs()) {
         return Err("choose a time from 1s to 3650d".into());
     }

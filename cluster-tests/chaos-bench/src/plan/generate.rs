@@ -241,7 +241,8 @@ fn insert_operation(steps: &mut Vec<Step>, operation: Operation, rarity: u64, ra
 fn add_trainers(Script { setup, steps }: &mut Script, seed: u64) {
     let random = &mut Random::new(seed.rotate_left(24) ^ 111);
     if seed % 2 == 1 {
-        setup.host_options.push("--mask-cpu-wait=30".into());
+        let options = ["--mask-cpu-wait=30", "--lend-path=none"];
+        setup.host_options.extend(options.map(String::from));
     }
     insert_operation(steps, Operation::RestartTrainer, 8, random);
     insert_operation(steps, Operation::CrashCalls, 6, random);

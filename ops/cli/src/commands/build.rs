@@ -11,6 +11,7 @@ use tidepool_basics::tasks;
 use tidepool_host_client::calls;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::{BuildEvent, BuildImage, ImageInfo, PruneBuilds};
+use tidepool_startup::seconds::parse_time;
 use tokio::net::unix::pipe;
 use tokio_util::io::ReaderStream;
 
@@ -80,7 +81,7 @@ pub(crate) struct PruneArgs {
     /// Remove only entries that are older than this. A running build fails if its own entries are
     /// removed
     #[arg(long, value_name = "DURATION", default_value = "1d")]
-    #[arg(value_parser = humantime::parse_duration)]
+    #[arg(value_parser = parse_time)]
     older_than: Duration,
     /// Count the entries without removing them
     #[arg(long)]
@@ -144,6 +145,7 @@ fn locate_dockerfile(context: &Path) -> PathBuf {
     }
 }
 
+/// Reads UTF-8, or UTF-16 with a byte order mark, which Windows PowerShell writes.
 /// Comments may have any encoding. The daemon warns of replaced bytes in an instruction.
 fn read_text(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
@@ -152,7 +154,13 @@ fn read_text(path: &Path) -> io::Result<String> {
     } else {
         bytes = std::fs::read(path)?;
     }
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    let text = match bytes[..] {
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => tidepool_outbound::decode_text(&bytes),
+        _ => Some(String::from_utf8_lossy(&bytes).into_owned()),
+    };
+    let refusal = "it has NUL bytes, or is damaged UTF-16; save it as UTF-8";
+    let text = text.filter(|text| !text.contains('\0'));
+    text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, refusal))
 }
 
 pub(super) fn describe_unreadable(path: &Path, e: &io::Error) -> Failure {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use tidepool_proto::api::store::{GcReport, Phase, RunGc};
+use tidepool_startup::seconds::parse_time;
 
 use crate::client::Client;
 use crate::failure::Failure;
@@ -28,7 +29,7 @@ pub(crate) struct RunArgs {
     store: StoreArgs,
     /// How long to wait for uploads that are under way. An upload that takes longer has to check
     /// its chunks again, and to resend the deleted chunks
-    #[arg(long, default_value = "5m", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "5m", value_parser = parse_time)]
     grace: Duration,
     /// Count the unused chunks without deleting them
     #[arg(long)]

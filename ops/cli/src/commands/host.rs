@@ -10,6 +10,7 @@ use tidepool_proto::api::{
     ChangeHost, EvacuateHost, HostChange, HostInfo, InviteHosts, MovePlan, RebalanceHosts,
     SandboxInfo,
 };
+use tidepool_startup::seconds::parse_time;
 
 use crate::client::Client;
 use crate::commands::status;
@@ -87,7 +88,7 @@ pub(crate) enum HostCommand {
         /// Name of the host, or the start of its id
         host: String,
         /// Time until the machine is taken away, such as 90s
-        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_time)]
         deadline: Duration,
     },
     /// Move sandboxes from full hosts to hosts with more free memory

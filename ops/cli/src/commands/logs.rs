@@ -10,6 +10,7 @@ use clap::Args;
 use tidepool_host_client::calls;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::logs::{LogEntry, LogPage, LogQuery};
+use tidepool_startup::seconds::parse_time;
 
 use crate::args::SandboxArg;
 use crate::client::Client;
@@ -70,7 +71,7 @@ fn parse_tail(text: &str) -> Result<Tail, String> {
 
 /// Returns milliseconds since the Unix epoch.
 fn parse_since(text: &str) -> Result<u64, String> {
-    let time = match humantime::parse_duration(text) {
+    let time = match parse_time(text) {
         Ok(_) if text == "0" => Some(SystemTime::UNIX_EPOCH),
         Ok(age) => SystemTime::now().checked_sub(age),
         Err(_) => parse_point_of_time(text),

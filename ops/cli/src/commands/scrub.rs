@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use tidepool_proto::api::store::{NodeScrub, StartScrub};
 use tidepool_proto::{ErrorKind, NodeId};
+use tidepool_startup::seconds::parse_time;
 
 use crate::client::Client;
 use crate::failure::Failure;
@@ -43,7 +44,7 @@ pub(crate) struct StartArgs {
     pace: Option<u64>,
     /// Delete data that nothing refers to, if an earlier scrub found the data at least this long
     /// ago [default: 10m]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_time)]
     orphan_grace: Option<Duration>,
     /// Wait for the end of the scrub
     #[arg(long)]

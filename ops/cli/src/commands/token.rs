@@ -91,6 +91,7 @@ fn build_table(tokens: &[TokenInfo]) -> String {
         flexible("NAME"),
         left("RIGHTS"),
         left("ENDS"),
+        left("MADE BY"),
     ];
     let row = |token: &TokenInfo| {
         vec![
@@ -107,6 +108,7 @@ fn build_table(tokens: &[TokenInfo]) -> String {
                 Some(ms) => format!("revoked {}", human::time(ms)),
                 None => token.expires_ms.map_or("never".into(), human::time),
             },
+            human::escape(token.created_by.as_deref().unwrap_or("unknown")),
         ]
     };
     table(&columns, tokens.iter().map(row).collect())

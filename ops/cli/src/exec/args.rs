@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use tidepool_startup::seconds::parse_time;
 
 use crate::args::{SandboxArg, parse_variable};
 use crate::key::parse_key;
@@ -75,8 +76,7 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 }
 
 fn parse_timeout(text: &str) -> Result<Duration, String> {
-    let time = humantime::parse_duration(text)
-        .map_err(|e| format!("{e}; write it like 500ms, 30s or 2m"))?;
+    let time = parse_time(text).map_err(|e| format!("{e}; write it like 500ms, 30s or 2m"))?;
     if time.as_millis() == 0 {
         return Err("the time must be at least 1ms".to_owned());
     }

@@ -10,7 +10,9 @@ use rustls::crypto::ring::default_provider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
+use tidepool_proto::addresses::Reach;
 
+use crate::address_guard::{AddressGuard, confine};
 use crate::proxies::Proxies;
 use crate::text_file::decode_text;
 
@@ -116,13 +118,15 @@ impl Outbound {
             .user_agent(concat!("tidepool/", env!("CARGO_PKG_VERSION")))
     }
 
-    /// As [`Self::prepare_client`], for a client that reaches only public addresses. A proxy
-    /// resolves names itself, and so decides about them.
-    pub fn prepare_public_client(&self) -> reqwest::ClientBuilder {
-        crate::public_only::confine(
-            self.prepare_client(),
-            self.proxies.clone(),
-            self.private_ranges.clone(),
-        )
+    pub fn build_guard(&self, reach: Reach) -> AddressGuard {
+        let private = self.private_ranges.clone();
+        AddressGuard { reach, private }
+    }
+
+    /// As [`Self::prepare_client`], for a client that stays within a reach. A proxy resolves names
+    /// itself, and so decides about them.
+    pub fn prepare_guarded_client(&self, reach: Reach) -> reqwest::ClientBuilder {
+        let guard = self.build_guard(reach);
+        confine(self.prepare_client(), self.proxies.clone(), guard)
     }
 }

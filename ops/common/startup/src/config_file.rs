@@ -62,7 +62,7 @@ fn read_settings(
     given: &ArgMatches,
 ) -> Result<Vec<Setting>, String> {
     let text = std::fs::read_to_string(file).map_err(|e| format!("cannot read it: {e}"))?;
-    let table: Table = text.parse().map_err(|e: toml::de::Error| e.to_string())?;
+    let table: Table = text.parse().map_err(|e| describe_syntax(&text, &e))?;
     let mut settings = Vec::new();
     for (key, value) in table {
         let option = find_option(command, &key)?;
@@ -73,6 +73,18 @@ fn read_settings(
         }
     }
     Ok(settings)
+}
+
+/// Leaves the line out, since it may hold a secret.
+fn describe_syntax(text: &str, error: &toml::de::Error) -> String {
+    let before = text.get(..error.span().map_or(0, |span| span.start));
+    let mut lines = before.unwrap_or_default().split('\n');
+    let line = lines.clone().count();
+    let column = lines.next_back().map_or(0, |last| last.chars().count()) + 1;
+    format!(
+        "TOML parse error at line {line}, column {column}: {}",
+        error.message()
+    )
 }
 
 fn find_option<'a>(command: &'a Command, key: &str) -> Result<&'a Arg, String> {

@@ -1,6 +1,6 @@
 //! The start of `tidepool`, `tidepool-host` and `tidepool-store`, as far as they share it.
 //!
-//! The modules do not import each other:
+//! Its modules:
 //! - [`address`]: `HOST:PORT` in options
 //! - [`config_file`]: options from a TOML file
 //! - [`lifetime`]: the lifetime of certificates in options

@@ -54,6 +54,7 @@ impl RunningProxy {
             .and_then(|a| AgentProfile::find(a).ok());
         let settings = ProxySettings {
             upstream: host.models.upstream().clone(),
+            own_upstreams: (host.models).list_own_upstreams(&record.name, &record.model_urls),
             services: host.models.list_services(&sandbox.record.model_urls)?,
             check_use: build_use_check(&host.teams, &sandbox.record).await?,
             side_tasks: profile.map_or(&[], |profile| &profile.side_tasks),

@@ -18,12 +18,14 @@ use tidepool_store_node::Role;
 use super::authority::Authority;
 use super::member::Member;
 use super::socket::SocketListener;
+use crate::config::Config;
 use crate::events::NewEvent;
 use crate::membership::pass::Pass;
 use crate::membership::peers::{FORWARDED, NO_WAKE};
 use crate::membership::tls::TlsListener;
 use crate::operations::present::Access;
 use crate::sandbox::Sandbox;
+use crate::state::lent_paths::{check_free_of_secrets, check_lent};
 use crate::teams::Team;
 
 /// The other end of a connection.
@@ -86,6 +88,7 @@ pub(super) async fn identify_caller(
         return request;
     };
     let is_forwarded = request.headers().contains_key(FORWARDED);
+    let is_host = matches!(caller.origin, Origin::Host(_));
     let (name, is_peer) = match (caller.origin, named) {
         (Origin::Root, _) => (format!("root@{host_name}"), false),
         (Origin::Daemon, None) => (format!("daemon@{host_name}"), false),
@@ -110,6 +113,7 @@ pub(super) async fn identify_caller(
     let actor = Actor {
         name,
         is_peer,
+        is_host,
         is_operator: authority == Authority::Operator,
         member_of: member.map(|member| member.team),
     };
@@ -137,6 +141,8 @@ pub(super) struct Actor {
     pub(super) member_of: Option<Arc<Team>>,
     /// Another host asks for a part of a request, and logs that request itself.
     pub(super) is_peer: bool,
+    /// The connection has a certificate with the role `host`, which spot tokens have too.
+    pub(super) is_host: bool,
     pub(super) is_operator: bool,
 }
 
@@ -159,6 +165,14 @@ impl Actor {
 
     pub(super) fn team(&self) -> Option<&str> {
         Some(&self.team_info()?.name)
+    }
+
+    /// Checks a path of this host that the caller wants to mount or to import.
+    pub(super) fn check_path(&self, config: &Config, path: &str) -> crate::error::Result<()> {
+        if self.is_host {
+            check_free_of_secrets(config, path.as_ref())?;
+        }
+        check_lent(config, path.as_ref())
     }
 
     pub(super) fn did(&self, kind: &str, message: impl Display) -> NewEvent {

@@ -92,6 +92,9 @@ impl Creation {
 
     async fn create_here(&self, why: &str) -> Result<SandboxInfo> {
         let (host, request, report) = (&self.host, &self.request, &self.report);
+        for mount in &request.mounts {
+            self.actor.check_path(&host.config, &mount.source)?;
+        }
         let command = entrypoint::find_entrypoint(host, request, report).await?;
         let info = create::create_sandbox(host, request.clone(), why, report.clone()).await?;
         host.events.record(self.actor.created(&info)).await;

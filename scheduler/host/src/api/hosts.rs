@@ -68,6 +68,11 @@ async fn invite_hosts(
     actor: Actor,
     Json(request): Json<InviteHosts>,
 ) -> Result<Json<HostInvitation>> {
+    if actor.is_host {
+        let text = "the role host does not allow invitations; use an operator's certificate, or \
+                    the socket of a host with a store node";
+        return Err(HostError::new(ErrorKind::Denied, text));
+    }
     let invitation = daemon.fleet()?.invite_hosts(&request).await?;
     let event = actor.did("host.invited", "made a token for new hosts");
     let event = event

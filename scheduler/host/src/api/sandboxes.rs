@@ -139,6 +139,9 @@ async fn import_image(
     Json(request): Json<ImportImage>,
 ) -> Response {
     stream_work(|report| async move {
+        if !actor.is_operator {
+            actor.check_path(&host.config, &request.source)?;
+        }
         let image = host.images.import_image(request, report).await?;
         let event = actor.did(
             "image.imported",

@@ -113,8 +113,8 @@ struct StrictTeam {
 
 /// Creates a team, or replaces its settings. Only for operators.
 ///
-/// Unknown fields are refused. Sandboxes that exceed a new quota run on. So do those with a mount
-/// or a network whose grant is taken back, but they do not start again.
+/// Unknown fields are refused. Sandboxes that exceed a new quota run on. So do those with a mount,
+/// a network or a model server whose grant is taken back, but they do not start again.
 #[utoipa::path(
     post, path = "/v1/teams/{team}", tag = "teams",
     request_body = SetTeam, responses((status = 200, body = TeamInfo)),
@@ -192,7 +192,7 @@ async fn create_token(
 ) -> Result<Json<TokenInfo>> {
     let (teams, request) = (&daemon.host.teams, request.into_known()?);
     teams.require_team(&request.team).await?;
-    let info = teams.tokens.issue(request).await?;
+    let info = teams.tokens.issue(request, &actor.name).await?;
     Ok(record_event(&daemon, &actor, "created", info).await)
 }
 

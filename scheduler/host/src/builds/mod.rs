@@ -105,6 +105,7 @@ async fn build_within_quotas(
         name: &qualify(Some(&team.name), "build"),
         id: SandboxId(rand::random()),
         spec: &spec,
+        model_at: &[],
     };
     // A build without commands starts no container.
     let may_run = !request.dockerfile.is_empty() || !request.steps.is_empty();

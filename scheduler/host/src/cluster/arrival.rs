@@ -95,7 +95,9 @@ async fn admit_or_wait(
     if let Some(measured) = moves.find_eviction(sandbox.id).filter(|_| has_run_here) {
         demand.memory_bytes = demand.memory_bytes.max(measured);
     }
-    if let Ok(promise) = host.room.admit(&demand, Some(sandbox.id)) {
+    if !moves.is_closed()
+        && let Ok(promise) = host.room.admit(&demand, Some(sandbox.id))
+    {
         moves.end_wait(sandbox.id);
         return Some(promise);
     }

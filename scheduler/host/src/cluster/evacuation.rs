@@ -2,8 +2,10 @@
 //! drains the host and then calls this, through the API if another host leaves. A cordon and a
 //! cloud's notice call this too.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_basics::tasks;
 use tidepool_proto::api::{EvacuateHost, Evacuation};
 use tidepool_proto::hosts::HostState;
 use tokio::time::Instant;
@@ -12,10 +14,13 @@ use crate::error::Result;
 use crate::events::NewEvent;
 use crate::host::Host;
 use crate::membership::Membership;
+use crate::operations::eviction::save_before_end;
 
 /// This long before the deadline, moves stop waiting for interactive commands, agents and
 /// prefetches. They get at least half the time.
 const LAST_CALL: Duration = Duration::from_secs(10);
+/// A low estimate of the speed at which a host saves memory.
+const SAVED_BYTES_PER_SECOND: u64 = 100 << 20;
 const MAX_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 const POLL: Duration = Duration::from_millis(100);
 
@@ -26,16 +31,37 @@ pub(crate) async fn leave_machine(host: &Host, request: &EvacuateHost) -> Result
     hurry_drain(host, request).await
 }
 
-/// As [`leave_machine`], but goes on until it is dropped, also after its `time`.
-pub(crate) async fn keep_leaving(host: &Host, membership: &Membership, time: Duration) {
-    let _evacuation = membership.moves.begin_evacuation();
+/// Leaves after a notice. Sandboxes that fit no other host run on while that is safe, since a
+/// machine that fits may still come. It goes on until it is dropped, also after its `time`.
+pub(crate) async fn keep_leaving(host: &Arc<Host>, membership: &Membership, time: Duration) {
+    let began = Instant::now();
     let _announced = membership.last_call.announce(choose_last_call(time));
-    loop {
+    while began.elapsed() < choose_patience(time, host.room.last_used()) {
         if !host.sandboxes.list_living().is_empty() {
             membership.request_renewal();
         }
         tokio::time::sleep(POLL).await;
     }
+    let _evacuation = membership.moves.begin_evacuation();
+    let _closure = membership.moves.close();
+    loop {
+        for sandbox in host.sandboxes.list_living() {
+            membership.request_renewal();
+            // The others are on their way, or are being saved.
+            if membership.moves.find_blocked(sandbox.id).is_some()
+                && !membership.is_busy(sandbox.id)
+            {
+                tasks::spawn(save_before_end(host.clone(), sandbox));
+            }
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Returns the part of a notice's time after which sandboxes with so much memory must be saved.
+fn choose_patience(time: Duration, memory_bytes: u64) -> Duration {
+    let saving = LAST_CALL + Duration::from_secs(memory_bytes / SAVED_BYTES_PER_SECOND);
+    time - saving.min(time / 2)
 }
 
 fn choose_last_call(time: Duration) -> Instant {
@@ -81,4 +107,16 @@ pub(crate) async fn hurry_drain(host: &Host, request: &EvacuateHost) -> Result<E
         moved: before.saturating_sub(remaining.len()) as u64,
         remaining,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_memory_is_saved_earlier_but_not_before_half_of_the_time() {
+        let choose = |time_s, mib: u64| choose_patience(Duration::from_secs(time_s), mib << 20);
+        let patience = [(120, 10), (120, 2000), (120, 64_000), (0, 10)].map(|(s, m)| choose(s, m));
+        assert_eq!(patience.map(|time| time.as_secs()), [110, 90, 60, 0]);
+    }
 }

@@ -68,9 +68,13 @@ async fn pass_on_waiting(host: &Host, membership: &Membership) -> Result<()> {
             must_go: moves.is_evacuating(),
             ..wait.demand
         };
-        reasons.push(match wait.is_evicted {
-            true => format!("host {} was full", host.config.choose_host_name()),
-            false => assignment.reason.clone(),
+        let name = host.config.choose_host_name();
+        reasons.push(if !wait.is_evicted {
+            assignment.reason.clone()
+        } else if moves.is_closed() {
+            Assignment::describe_displacement(&name, HostState::Draining)
+        } else {
+            format!("host {name} was full")
         });
         offers.push(Offer {
             sandbox,

@@ -91,8 +91,9 @@ impl Reconciler {
     }
 
     fn waits_for_memory(&self, id: SandboxId, assignment: &Assignment) -> bool {
-        let wait = self.membership.moves.find_wait(id, assignment.version);
-        wait.is_some_and(|wait| !self.host.room.fits(&wait.demand))
+        let moves = &self.membership.moves;
+        let wait = moves.find_wait(id, assignment.version);
+        wait.is_some_and(|wait| moves.is_closed() || !self.host.room.fits(&wait.demand))
     }
 
     async fn take_step(

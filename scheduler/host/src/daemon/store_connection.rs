@@ -67,7 +67,7 @@ impl StoreConnection {
         };
         match (&separate, &config.join) {
             (Some(store), _) => leave_for_separate_store(config, state, &store.client).await?,
-            (None, Some(token)) => leave_for_cluster(token, state, listen).await?,
+            (None, Some(token)) => leave_for_cluster(config, token, state, listen).await?,
             (None, None) => {}
         }
         let key_file = state.root().join(KEY_FILE);
@@ -254,6 +254,7 @@ fn keep_renewed(
 
 /// Sets the host's own store aside if it is unused and the token is not of its cluster.
 async fn leave_for_cluster(
+    config: &Config,
     token: &str,
     state: &StateDir,
     listen: Option<SocketAddr>,
@@ -271,11 +272,12 @@ async fn leave_for_cluster(
             Err(e) => return Err(describe_failure("opening this host's store", &e)),
         }
     }
-    match (invitation, is_store_unused(state, listen).await?) {
+    match (invitation, is_store_unused(state, config, listen).await?) {
         (Ok(_), true) => set_store_aside(state, &[KEY_FILE]),
         (Ok(_), false) => Err(HostError::conflict(format!(
-            "the token is of another cluster, and the store in {} has images, sandboxes or other \
-             nodes; to keep them, start without the token; to join, use another state directory",
+            "the token is of another cluster, and the store in {} has images, sandboxes, teams, \
+             retention rules or other nodes; to keep them, start without the token; to join, use \
+             another state directory",
             state.root().display()
         ))),
         (Err(e), true) => Err(e),
@@ -298,7 +300,7 @@ async fn leave_for_separate_store(
     }
     let fits = check_store(state.root(), &separate.topology().await?.cluster);
     let listen = config.store_listen.or(config.listen);
-    if fits.is_ok() || !is_store_unused(state, listen).await? {
+    if fits.is_ok() || !is_store_unused(state, config, listen).await? {
         return fits;
     }
     // Without a token the key stays: the operator may have put the domain's there.

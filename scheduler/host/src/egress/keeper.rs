@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use tidepool_egress::{Entry, Keeper, LedgerMark, Reach, Secret};
 use tidepool_proto::api::egress::WriteInfo;
 use tidepool_proto::{Epoch, SandboxId};
-use tidepool_runtime::{HostReach, Router};
+use tidepool_runtime::Router;
 use tokio::net::TcpStream;
 
 use crate::backend::instance::Instance;
@@ -44,13 +44,10 @@ impl Keeper for InstanceKeeper {
     }
 
     async fn connect(&self, to: SocketAddrV4, reach: Option<Reach>) -> io::Result<TcpStream> {
-        let reach = match reach {
-            None => return self.router.connect(to).await,
-            Some(Reach::Public) => HostReach::AsSandbox,
-            Some(Reach::Private) => HostReach::Private,
-            Some(Reach::Host) => HostReach::Host,
-        };
-        self.router.connect_from_host(to, reach).await
+        match reach {
+            None => self.router.connect(to).await,
+            Some(reach) => self.router.connect_from_host(to, reach).await,
+        }
     }
 
     fn note_connection(&self, to: SocketAddrV4) -> Box<dyn Send + Sync> {

@@ -36,6 +36,7 @@ use crate::sandbox::proxy::{RunningEgress, RunningProxy};
 use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 use crate::state::boot::read_boot_id;
+use crate::state::lent_paths::check_lent;
 use crate::turn::idle::begin_idle_checkpoints;
 use crate::turn::interval::begin_checkpoints;
 
@@ -80,6 +81,7 @@ impl Launcher {
     ) -> Result<RunningSandbox> {
         let _instance = sandbox.lock_instance().await;
         self.require_open()?;
+        self.check_mounts(sandbox)?;
         let local = self.build_fresh_record(sandbox, epoch);
         let launch = self.describe_launch(sandbox, &local)?;
         let started = self
@@ -122,6 +124,7 @@ impl Launcher {
     ) -> Result<RunningSandbox> {
         let starting = sandbox.lock_instance().await;
         self.require_open()?;
+        self.check_mounts(sandbox)?;
         let has_processes = staged.has_processes();
         let local = if has_processes {
             let local = self.build_restored_record(sandbox, epoch, manifest);
@@ -288,6 +291,12 @@ impl Launcher {
             untold: Default::default(),
             mask: Default::default(),
         }
+    }
+
+    /// Every host can write the record of a sandbox, so the check of a request is not enough.
+    fn check_mounts(&self, sandbox: &Sandbox) -> Result<()> {
+        let mut mounts = sandbox.record.spec.mounts.iter();
+        mounts.try_for_each(|mount| check_lent(&self.context.config, &mount.source))
     }
 
     fn describe_launch<'a>(

@@ -28,6 +28,7 @@ use crate::images::records::{IfTaken, ImageRecords, NewImage, parse_reference};
 use crate::keyed_locks::KeyedLocks;
 use crate::progress::Reporter;
 use crate::store::transfer::Store;
+use crate::teams::grants::find_reach;
 
 const MAX_NOTES: usize = 32;
 /// Downloaded bytes between two reports of progress.
@@ -156,7 +157,7 @@ impl Puller {
         if let Some(team) = self.records.teams.find_settings(name).await? {
             let settings = Arc::make_mut(&mut settings);
             settings.logins.take_if(|_| !team.accounts);
-            settings.public_only = !team.private_networks;
+            settings.reach = Some(find_reach(&team));
         }
         Ok(settings)
     }

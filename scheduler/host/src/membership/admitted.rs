@@ -1,5 +1,5 @@
 //! A connection to the API, over TLS or the socket, that fails once its certificate is revoked or
-//! its pass ends.
+//! has expired, or once its pass ends.
 
 use std::io;
 use std::pin::Pin;

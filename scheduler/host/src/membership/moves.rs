@@ -24,6 +24,8 @@ pub(crate) struct Moves {
     is_draining: AtomicBool,
     /// Each evacuation under way holds a reference.
     evacuations: Arc<()>,
+    /// A notice whose time is nearly over holds a reference.
+    closures: Arc<()>,
     changed: Notify,
 }
 
@@ -117,6 +119,15 @@ impl Moves {
         let evacuation = self.evacuations.clone();
         self.changed.notify_one();
         evacuation
+    }
+
+    /// Lets no sandbox start here again, until the result is dropped.
+    pub(crate) fn close(&self) -> Arc<()> {
+        self.closures.clone()
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        Arc::strong_count(&self.closures) > 1
     }
 
     pub(crate) fn is_evacuating(&self) -> bool {

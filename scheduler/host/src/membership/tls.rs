@@ -135,7 +135,9 @@ async fn admit(
         });
     };
     let role = tidepool_store_node::role_of(shown).ok();
-    let serial = CertificateFacts::from_der(shown).ok()?.serial;
+    let CertificateFacts { serial, validity } = CertificateFacts::from_der(shown).ok()?;
+    let is_of_host = matches!(role, Some(Role::Host(_)));
+    (admission.revocations).watch_expiry(serial, validity.expires_ms, is_of_host);
     let is_revoked = admission.revocations.contains(&serial);
     let revoked = is_revoked.then(|| "it was revoked".to_owned());
     let Some(reason) = revoked.or_else(|| judge_role(role.clone(), &admission.domain)) else {

@@ -10,10 +10,14 @@ use serde::Deserialize;
 use crate::error::{HostError, Result};
 
 const AWS_TIME: Duration = Duration::from_secs(120);
+/// A scale-in names no time, and its lifecycle hook waits at least so long.
+const AWS_SCALE_IN_TIME: Duration = Duration::from_secs(30);
 const GCP_TIME: Duration = Duration::from_secs(30);
 const AZURE_EVICTION_TIME: Duration = Duration::from_secs(30);
 /// A scale set that deletes a machine announces that at least so long ahead.
 const AZURE_DELETION_TIME: Duration = Duration::from_secs(300);
+const AZURE_REDEPLOY_TIME: Duration = Duration::from_secs(600);
+const AZURE_REBOOT_TIME: Duration = Duration::from_secs(900);
 
 #[derive(Deserialize)]
 struct InstanceAction {
@@ -58,6 +62,13 @@ pub(super) fn read_aws_action(document: &str, now: SystemTime) -> Result<Duratio
     Ok(count_left(end, now, AWS_TIME))
 }
 
+/// Reads `autoscaling/target-lifecycle-state`. A scale-in ends a machine, or returns it to its
+/// group's warm pool.
+pub(super) fn read_aws_target(document: &str) -> Option<Duration> {
+    let state = document.trim();
+    (state == "Terminated" || state.starts_with("Warmed:")).then_some(AWS_SCALE_IN_TIME)
+}
+
 /// Reads `instance/preempted`.
 pub(super) fn read_gcp_flag(document: &str) -> Result<Option<Duration>> {
     match document.trim() {
@@ -79,6 +90,8 @@ pub(super) fn read_azure_events(
         let most = match event.event_type.as_str() {
             "Preempt" => AZURE_EVICTION_TIME,
             "Terminate" => AZURE_DELETION_TIME,
+            "Redeploy" => AZURE_REDEPLOY_TIME,
+            "Reboot" => AZURE_REBOOT_TIME,
             _ => return None,
         };
         let mut machines = event.resources.iter();
@@ -115,6 +128,13 @@ mod tests {
     }
 
     #[test]
+    fn aws_gives_notice_of_a_scale_in() {
+        let states = ["InService", "Standby", "Terminated\n", "Warmed:Stopped"];
+        let notices = states.map(|state| read_aws_target(state).is_some());
+        assert_eq!(notices, [false, false, true, true]);
+    }
+
+    #[test]
     fn gcp_knows_two_words() {
         assert_eq!(read_gcp_flag("TRUE\n").unwrap(), Some(GCP_TIME));
         assert_eq!(read_gcp_flag("FALSE").unwrap(), None);
@@ -135,6 +155,8 @@ mod tests {
         assert_eq!(read("Preempt", "Pool_1", later), Some(30));
         assert_eq!(read("Preempt", "pool_1", ""), Some(0));
         assert_eq!(read("Terminate", "pool_1", later), Some(240));
+        assert_eq!(read("Reboot", "pool_1", later), Some(240));
+        assert_eq!(read("Redeploy", "pool_1", soon), Some(18));
         assert_eq!(read("Preempt", "pool_12", soon), None);
         assert_eq!(read("Freeze", "pool_1", soon), None);
         assert!(read_azure_events("{}", "pool_1", noon()).is_err());

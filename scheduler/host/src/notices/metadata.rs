@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use reqwest::{Method, RequestBuilder, StatusCode};
 use tidepool_outbound::Outbound;
 
-use super::documents::{read_aws_action, read_azure_events, read_gcp_flag};
+use super::documents::{read_aws_action, read_aws_target, read_azure_events, read_gcp_flag};
 use crate::config::SpotCloud;
 use crate::error::{HostError, Result, chain};
 
@@ -51,11 +51,15 @@ impl MetadataService {
         let login = self.prepare(Method::PUT, "latest/api/token");
         let login = login.header("X-aws-ec2-metadata-token-ttl-seconds", "60");
         let token = self.require(login.header("Content-Length", "0")).await?;
-        let request = self.prepare(Method::GET, "latest/meta-data/spot/instance-action");
-        let request = request.header("X-aws-ec2-metadata-token", token.trim());
-        let action = self.fetch(request).await?;
-        let time = action.map(|action| read_aws_action(&action, SystemTime::now()));
-        time.transpose()
+        let read = |name: &str| {
+            let request = self.prepare(Method::GET, &format!("latest/meta-data/{name}"));
+            self.fetch(request.header("X-aws-ec2-metadata-token", token.trim()))
+        };
+        if let Some(action) = read("spot/instance-action").await? {
+            return read_aws_action(&action, SystemTime::now()).map(Some);
+        }
+        let target = read("autoscaling/target-lifecycle-state").await?;
+        Ok(target.as_deref().and_then(read_aws_target))
     }
 
     async fn ask_gcp(&self) -> Result<Option<Duration>> {

@@ -1,5 +1,5 @@
-//! Evacuates a spot host when its cloud announces that it takes the machine away.
-//! `daemon/startup.rs` starts the watch. See `docs/design/107-spot-hosts.md`.
+//! Evacuates a spot host when its cloud announces that it takes the machine away, and before its
+//! token ends. `daemon/startup.rs` starts the watch. See `docs/design/107-spot-hosts.md`.
 
 mod documents;
 mod metadata;
@@ -10,14 +10,17 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tidepool_basics::tasks;
+use tidepool_proto::certificates::Validity;
 use tidepool_proto::hosts::HostState;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::metadata::MetadataService;
+use crate::clock::now_ms;
 use crate::cluster::evacuation::{change_own_state, keep_leaving};
 use crate::config::SpotCloud;
 use crate::error::{Context, Result};
 use crate::host::Host;
+use crate::membership::spot_token::SpotToken;
 use crate::state::boot::read_boot_id;
 use crate::state::synced_file::write_synced;
 
@@ -27,6 +30,15 @@ const TOLERATED_FAILURES: u32 = 3;
 /// Exists in the state directory while a notice is the cause of this host's drain. It has the id of
 /// the boot.
 const MARKER_FILE: &str = "noticed";
+/// The end of a spot host's token counts as a notice of so much time.
+const TOKEN_NOTICE_MS: u64 = 120_000;
+
+/// Returns the time that is left to a token whose end is near. It gets at least half of its life.
+fn find_token_notice(token: &Validity, now_ms: u64) -> Option<Duration> {
+    let left_ms = token.expires_ms.saturating_sub(now_ms);
+    let life_ms = token.expires_ms.saturating_sub(token.issued_ms);
+    (left_ms <= TOKEN_NOTICE_MS.min(life_ms / 2)).then(|| Duration::from_millis(left_ms))
+}
 
 /// Without the marker, a drain of this host is an operator's, and outlasts any notice.
 pub(crate) fn remove_marker(host: &Host) -> Result<()> {
@@ -39,16 +51,21 @@ pub(crate) fn remove_marker(host: &Host) -> Result<()> {
 pub(crate) struct NoticeWatch {
     host: Arc<Host>,
     marker: PathBuf,
+    token: Option<Validity>,
     /// The number of rounds that have failed in a row, and the last error.
     failures: Mutex<(u32, String)>,
 }
 
 impl NoticeWatch {
-    /// Begins to watch, if the options name a cloud, or if a drain after a notice has yet to end.
+    /// Begins to watch, if the options name a cloud or a token, or if a notice's drain lasts.
     pub(crate) fn start(host: &Arc<Host>) -> Result<Option<Arc<Self>>> {
         let cloud = host.config.spot.unwrap_or(SpotCloud::Unwatched);
         let marker = host.state.root().join(MARKER_FILE);
-        let has_work = cloud != SpotCloud::Unwatched || marker.exists();
+        let token = match (host.config.join.as_deref()).filter(|text| SpotToken::has_prefix(text)) {
+            Some(text) => Some(SpotToken::decode(text)?.read_facts()?.validity),
+            None => None,
+        };
+        let has_work = cloud != SpotCloud::Unwatched || token.is_some() || marker.exists();
         if !has_work || host.membership.is_none() {
             return Ok(None);
         }
@@ -56,6 +73,7 @@ impl NoticeWatch {
         let watch = Arc::new(Self {
             host: host.clone(),
             marker,
+            token,
             failures: Mutex::default(),
         });
         tasks::spawn(watch.clone().run(service));
@@ -91,15 +109,26 @@ impl NoticeWatch {
         if marked_boot.is_some_and(|boot| boot != read_boot_id().unwrap_or_default()) {
             self.end_drain("its machine has started again").await?;
         }
-        let notice = service.read_notice().await;
+        let mut notice = service.read_notice().await;
+        let of_token = (self.token.as_ref()).and_then(|token| find_token_notice(token, now_ms()));
+        let cause = match (of_token, &notice) {
+            (Some(left), Ok(None) | Err(_)) => {
+                notice = Ok(Some(left));
+                "its token ends"
+            }
+            _ => "its cloud takes the machine away",
+        };
         match &notice {
-            Ok(Some(time)) if evacuation.is_none() => *evacuation = Some(self.evacuate(*time)),
+            Ok(Some(time)) if evacuation.is_none() => {
+                tracing::warn!(seconds = time.as_secs(), cause, "this host has to leave");
+                *evacuation = Some(self.evacuate(*time));
+            }
             Ok(None) => *evacuation = None,
             // A service that fails has withdrawn no notice.
             _ => {}
         }
         if evacuation.is_some() {
-            self.keep_draining().await?;
+            self.keep_draining(cause).await?;
         } else if notice.is_ok() && self.marker.exists() {
             self.end_drain("its cloud has no notice any more").await?;
         }
@@ -107,10 +136,6 @@ impl NoticeWatch {
     }
 
     fn evacuate(&self, time: Duration) -> AbortOnDropHandle<()> {
-        tracing::warn!(
-            seconds = time.as_secs(),
-            "the cloud takes this machine away"
-        );
         let host = self.host.clone();
         AbortOnDropHandle::new(tasks::spawn(async move {
             if let Some(membership) = &host.membership {
@@ -120,7 +145,7 @@ impl NoticeWatch {
     }
 
     /// Leaves an operator's drain unmarked, so that it outlasts the notice.
-    async fn keep_draining(&self) -> Result<()> {
+    async fn keep_draining(&self, cause: &str) -> Result<()> {
         let membership = self.host.require_membership()?;
         if membership.moves.is_draining() {
             return Ok(());
@@ -135,7 +160,6 @@ impl NoticeWatch {
         let boot = read_boot_id().unwrap_or_default();
         // A full disk must not keep the sandboxes here.
         let marked = write_synced(&self.marker, boot.as_bytes(), 0o600);
-        let cause = "its cloud takes the machine away";
         change_own_state(&self.host, HostState::Draining, cause).await?;
         marked
     }
@@ -143,5 +167,27 @@ impl NoticeWatch {
     async fn end_drain(&self, cause: &str) -> Result<()> {
         change_own_state(&self.host, HostState::Active, cause).await?;
         remove_marker(&self.host)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_gives_notice_two_minutes_before_its_end_and_after_half_of_its_life() {
+        let find = |life_s: u64, now_s: u64| {
+            let token = Validity {
+                issued_ms: 0,
+                expires_ms: life_s * 1000,
+                renews: false,
+            };
+            find_token_notice(&token, now_s * 1000).map(|left| left.as_secs())
+        };
+        assert_eq!(
+            [479, 480, 700].map(|now| find(600, now)),
+            [None, Some(120), Some(0)]
+        );
+        assert_eq!([29, 30].map(|now| find(60, now)), [None, Some(30)]);
     }
 }

@@ -90,7 +90,7 @@ pub(crate) async fn create_sandbox(
     let mut attachments = Box::pin(attachments).await?;
     add_need(host, &mut record)?;
     let models = ModelGrants::new(host, team.as_ref());
-    models.check_named(&request.name, &request.model_at)?;
+    models.check_named(&record)?;
     models.complete_record(&mut record);
     let for_models = (!record.model_at.is_empty()).then(|| EgressPolicy {
         allow_others: request.network,
@@ -272,6 +272,7 @@ pub(crate) async fn register_sandbox(
         name,
         id,
         spec,
+        model_at: &record.model_at.clone(),
     };
     if let Err(refusal) = share.reserve().await {
         if is_name_taken(host, name).await? {

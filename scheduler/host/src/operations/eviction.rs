@@ -21,7 +21,7 @@ use crate::key::generate_key;
 use crate::membership::Membership;
 use crate::operations::call_gaps::{CallGap, GapSearch};
 use crate::operations::give_up::{
-    Processes, cut_calls, keep_instance, note_trouble, save_instance, thaw_instance,
+    Processes, cut_calls, keep_instance, note_trouble, rescue_files, save_instance, thaw_instance,
 };
 use crate::operations::sleep::{SleepCause, fall_asleep};
 use crate::sandbox::{Sandbox, TurnState};
@@ -103,6 +103,35 @@ async fn save_and_park(host: &Host, membership: &Membership, sandbox: &Sandbox) 
     }
     cut_calls(host, sandbox);
     park_sandbox(host, membership, sandbox, &mut state).await
+}
+
+/// Saves a sandbox that no other host takes, since this machine is about to end. The sandbox then
+/// waits for a host, as after an eviction.
+pub(crate) async fn save_before_end(host: Arc<Host>, sandbox: Arc<Sandbox>) {
+    let Some(membership) = &host.membership else {
+        return;
+    };
+    let Some(_work) = membership.begin_work(sandbox.id) else {
+        return;
+    };
+    let mut search = GapSearch::default();
+    let _gap = tokio::select! {
+        biased;
+        gap = search.wait_for_gap(&sandbox) => gap,
+        () = membership.last_call.wait() => CallGap::default(),
+    };
+    let mut state = sandbox.lock_turn_state().await;
+    if sandbox.running_here(&mut state).is_err() {
+        return;
+    }
+    let saved = save_instance(&host, &sandbox, &mut state, "drain", Processes::Required).await;
+    if let Err(error) = saved {
+        rescue_files(&host, &sandbox, &mut state, "drain", &error).await;
+    }
+    cut_calls(&host, &sandbox);
+    if let Err(error) = park_sandbox(&host, membership, &sandbox, &mut state).await {
+        tracing::warn!(sandbox = %sandbox.record.name, %error, "cannot end a saved instance");
+    }
 }
 
 /// Returns once the sandboxes have grown so far that an eviction must not wait any longer.

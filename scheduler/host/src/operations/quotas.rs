@@ -20,6 +20,7 @@ use crate::host::listing::list_living_everywhere;
 use crate::sandbox::Sandbox;
 use crate::sandbox::limits::read_limits;
 use crate::teams::describe_excess;
+use crate::teams::grants::Wishes;
 
 /// Assignments that are read at the same time.
 const LOOKUPS: usize = 32;
@@ -54,6 +55,7 @@ pub(crate) struct QuotaShare<'a> {
     pub(crate) name: &'a str,
     pub(crate) id: SandboxId,
     pub(crate) spec: &'a SandboxSpec,
+    pub(crate) model_at: &'a [String],
 }
 
 impl<'a> QuotaShare<'a> {
@@ -64,6 +66,7 @@ impl<'a> QuotaShare<'a> {
             name,
             id: sandbox.id,
             spec,
+            model_at: &sandbox.record.model_at,
         }
     }
 
@@ -82,7 +85,12 @@ impl<'a> QuotaShare<'a> {
 
     /// Fails if the team would exceed a quota, or has lost a grant that the sandbox needs.
     pub(crate) async fn reserve(&self) -> Result<()> {
-        self.host.teams.check_grants(self.name, self.spec).await?;
+        let wishes = Wishes {
+            spec: self.spec,
+            model_at: self.model_at,
+            open_servers: &self.host.config.models.model_at,
+        };
+        self.host.teams.check_grants(self.name, wishes).await?;
         self.add(self.build_reservation()).await
     }
 

@@ -11,7 +11,7 @@ use crate::host::Host;
 use crate::images::records::list_spellings;
 use crate::operations::quotas::{count_anew, survey_running};
 use crate::sandbox::record::SandboxRecord;
-use crate::teams::grants::Withdrawn;
+use crate::teams::grants::{Wishes, Withdrawn};
 use crate::teams::{CACHE_TIME, Team};
 use crate::volumes::Volumes;
 
@@ -91,7 +91,7 @@ pub(crate) async fn set_team(host: &Host, name: &str, new: SetTeam) -> Result<Te
     Ok(team.info)
 }
 
-/// Lists the sandboxes that have a mount or a network whose grant their team has lost.
+/// Lists the sandboxes that have a mount, a network or a model server whose grant their team has lost.
 async fn list_beyond_grants(host: &Host, team: &Team) -> Result<Vec<String>> {
     let mut names = Vec::new();
     if team.withdrawn == Withdrawn::default() {
@@ -100,12 +100,14 @@ async fn list_beyond_grants(host: &Host, team: &Team) -> Result<Vec<String>> {
     for stored in host.store.client.sandboxes().await? {
         if find_team(&stored.name) == Some(&team.info.name)
             && let Some(record) = SandboxRecord::open(&host.store, &stored)?
-            && (team
-                .withdrawn
-                .find_needed(&record.spec, &team.info.settings))
-            .is_some()
         {
-            names.push(stored.name);
+            let wishes = Wishes {
+                spec: &record.spec,
+                model_at: &record.model_at,
+                open_servers: &host.config.models.model_at,
+            };
+            let lost = team.withdrawn.find_needed(wishes, &team.info.settings);
+            names.extend(lost.map(|_| stored.name));
         }
     }
     names.sort();

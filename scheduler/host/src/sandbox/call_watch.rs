@@ -1,6 +1,6 @@
 //! Follows the calls that the programs of one instance make to their model, and masks the sandbox
 //! if they do not repeat a cut call. `agent/` opens the calls, and turns note them in their
-//! checkpoints. See `docs/design/111-model-calls.md`.
+//! checkpoints. See `docs/design/112-model-calls.md`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

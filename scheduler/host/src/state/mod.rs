@@ -10,6 +10,7 @@ mod image_volume;
 pub(crate) mod layout;
 pub(crate) mod lease;
 pub(crate) mod lease_memory;
+pub(crate) mod lent_paths;
 pub mod limits;
 mod machine_memory;
 pub mod pod;

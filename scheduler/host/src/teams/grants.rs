@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use tidepool_egress::names_private_address;
+use tidepool_proto::addresses::Reach;
 use tidepool_proto::api::teams::TeamSettings;
 use tidepool_runtime::{HostMount, Network, SandboxSpec};
 
@@ -15,6 +17,26 @@ use tidepool_runtime::{HostMount, Network, SandboxSpec};
 pub(crate) struct Withdrawn {
     mounts: BTreeSet<String>,
     pub(crate) private_networks: bool,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) model_at: BTreeSet<String>,
+}
+
+/// The parts of a sandbox that may need a grant.
+#[derive(Clone, Copy)]
+pub(crate) struct Wishes<'a> {
+    pub(crate) spec: &'a SandboxSpec,
+    pub(crate) model_at: &'a [String],
+    /// The model servers of this host, which every team may reach.
+    pub(crate) open_servers: &'a [String],
+}
+
+/// Returns the addresses that a host dials for a team, apart from its model servers.
+pub(crate) fn find_reach(team: &TeamSettings) -> Reach {
+    if team.private_networks {
+        Reach::Private
+    } else {
+        Reach::Public
+    }
 }
 
 /// A grant covers no directory below it: a sandbox could replace that with a symbolic link.
@@ -42,14 +64,28 @@ impl Withdrawn {
     pub(crate) fn note_change(&mut self, old: &TeamSettings, new: &TeamSettings) {
         self.mounts.extend(old.mounts.iter().cloned());
         self.mounts.retain(|grant| !new.mounts.contains(grant));
+        self.model_at.extend(old.model_at.iter().cloned());
+        self.model_at.retain(|grant| !new.model_at.contains(grant));
         self.private_networks =
             (self.private_networks || old.private_networks) && !new.private_networks;
     }
 
     /// Returns the option of a grant that a sandbox needs, and that its team has lost.
-    pub(crate) fn find_needed(&self, spec: &SandboxSpec, team: &TeamSettings) -> Option<String> {
+    pub(crate) fn find_needed(&self, wishes: Wishes<'_>, team: &TeamSettings) -> Option<String> {
+        let spec = wishes.spec;
         if self.private_networks && spec.network == Network::PrivateNat {
             return Some("--private-networks".into());
+        }
+        // A server with a name may be public. Each connection to it is judged by its address.
+        let is_lost = |server: &&String| {
+            let was_granted = self.private_networks || self.model_at.contains(*server);
+            let is_granted = team.private_networks
+                || team.model_at.contains(server)
+                || wishes.open_servers.contains(server);
+            was_granted && !is_granted && names_private_address(server)
+        };
+        if let Some(server) = wishes.model_at.iter().find(is_lost) {
+            return Some(format!("--model-at {server}"));
         }
         spec.mounts.iter().find_map(|mount| {
             let covers = |grant: &&String| covers_resolved_mount(grant, mount);
@@ -63,6 +99,30 @@ impl Withdrawn {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn private_model_server_is_refused_after_each_grant_that_opened_it() {
+        let is_refused = |server: &str, private_networks, open_servers: &[String]| {
+            let model_at = &[server.to_owned()];
+            let old = TeamSettings {
+                private_networks,
+                model_at: Vec::from_iter(model_at.iter().filter(|_| !private_networks).cloned()),
+                ..TeamSettings::default()
+            };
+            let (mut withdrawn, new) = (Withdrawn::default(), TeamSettings::default());
+            withdrawn.note_change(&old, &new);
+            let wishes = Wishes {
+                spec: &SandboxSpec::default(),
+                model_at,
+                open_servers,
+            };
+            assert_eq!(withdrawn.find_needed(wishes, &old), None);
+            withdrawn.find_needed(wishes, &new).is_some()
+        };
+        assert!(is_refused("10.0.0.1:80", false, &[]) && is_refused("10.0.0.1:80", true, &[]));
+        assert!(!is_refused("10.0.0.1:80", false, &["10.0.0.1:80".into()]));
+        assert!(!is_refused("192.0.2.1:80", false, &[]));
+    }
 
     #[test]
     fn mount_is_refused_only_while_its_grant_is_taken_back() {
@@ -82,7 +142,12 @@ mod tests {
                 team.mounts = vec![grant.to_string()];
                 withdrawn.note_change(&old, &team);
             }
-            withdrawn.find_needed(&spec, &team)
+            let wishes = Wishes {
+                spec: &spec,
+                model_at: &[],
+                open_servers: &[],
+            };
+            withdrawn.find_needed(wishes, &team)
         };
         assert_eq!(
             needs(false, &["/data", "/data:ro"]).unwrap(),

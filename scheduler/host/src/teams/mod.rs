@@ -15,11 +15,10 @@ use serde::{Deserialize, Serialize};
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::teams::{TeamInfo, TeamSettings};
 use tidepool_proto::teams::{find_team, is_team_name};
-use tidepool_runtime::SandboxSpec;
 
 pub(crate) use self::cached_rows::CACHE_TIME;
 use self::cached_rows::CachedRows;
-use self::grants::Withdrawn;
+use self::grants::{Wishes, Withdrawn};
 use self::rates::Rates;
 use self::storage::Storage;
 pub(crate) use self::storage::describe_excess;
@@ -27,7 +26,7 @@ use self::tokens::Tokens;
 use crate::error::{HostError, Result};
 use crate::store::transfer::Store;
 
-const TEAM_ROWS: &str = "team/";
+pub(crate) const TEAM_ROWS: &str = "team/";
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Team {
@@ -67,10 +66,10 @@ impl Teams {
     }
 
     /// Fails if the sandbox with this full name needs a grant that its team has lost.
-    pub(crate) async fn check_grants(&self, name: &str, spec: &SandboxSpec) -> Result<()> {
+    pub(crate) async fn check_grants(&self, name: &str, wishes: Wishes<'_>) -> Result<()> {
         if let Some(team) = find_team(name)
             && let Some(found) = self.rows.find(team).await?
-            && let Some(grant) = found.withdrawn.find_needed(spec, &found.info.settings)
+            && let Some(grant) = found.withdrawn.find_needed(wishes, &found.info.settings)
         {
             let text = format!(
                 "{name} needs the grant `{grant}`, which team {team} has lost; an operator gives \

@@ -146,7 +146,7 @@ impl Tokens {
     }
 
     /// Makes a token for a team that exists.
-    pub(crate) async fn issue(&self, request: CreateToken) -> Result<TokenInfo> {
+    pub(crate) async fn issue(&self, request: CreateToken, maker: &str) -> Result<TokenInfo> {
         if !valid_label(&request.name, MAX_NAME_BYTES) {
             return Err(HostError::invalid(format!(
                 "the name of a token has 1 to {MAX_NAME_BYTES} letters, digits and . _ -, and \
@@ -169,6 +169,7 @@ impl Tokens {
             name: request.name,
             read_only: request.read_only,
             created_ms,
+            created_by: Some(maker.to_owned()),
             expires_ms: request.lifetime_s.map(|s| created_ms + u64::from(s) * 1000),
             revoked_ms: None,
             token: None,

@@ -3,7 +3,7 @@
 
 use super::gate::Gate;
 use super::netns;
-use super::rules::{FILTER_PORT, PRIVATE_PRIORITY, PUBLIC_PRIORITY, list_unreachable};
+use super::rules::{FILTER_PORT, PRIVATE_PRIORITY, PUBLIC_PRIORITY};
 use super::waiting::ListenerPlace;
 use crate::config::Network;
 use crate::error::{Context, Result, blocking};
@@ -17,21 +17,12 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tidepool_proto::addresses::{Reach, Standing};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 const BACKLOG: u32 = 1024;
 /// A NAT forgets a connection on which a model thinks in silence for minutes.
 const PROBE_TIME: Duration = Duration::from_secs(60);
-
-/// The addresses that a connection from the host's own network may have.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HostReach {
-    /// Those that the sandbox reaches through its router.
-    AsSandbox,
-    Private,
-    /// Also those of the host itself.
-    Host,
-}
 
 /// The host's decision about a name that the sandbox looks up.
 pub enum NameAnswer {
@@ -126,28 +117,28 @@ impl Router {
     }
 
     /// Connects from the host's own network, so that the connection can outlive the sandbox's
-    /// instance. An address beyond `reach` is `PermissionDenied`, and so is a link-local address.
-    pub async fn connect_from_host(
-        &self,
-        to: SocketAddrV4,
-        reach: HostReach,
-    ) -> io::Result<TcpStream> {
-        let has_address = |nets: &[Ipv4Net]| nets.iter().any(|net| net.contains(to.ip()));
-        let is_closed = match reach {
-            HostReach::AsSandbox => has_address(&self.closed.lock()),
-            HostReach::Private => has_address(&self.host_addresses.lock()),
-            HostReach::Host => false,
+    /// instance. An address beyond `reach` is `PermissionDenied`, and so is a loopback address.
+    pub async fn connect_from_host(&self, to: SocketAddrV4, reach: Reach) -> io::Result<TcpStream> {
+        let ip = *to.ip();
+        let has_address = |nets: &[Ipv4Net]| nets.iter().any(|net| net.contains(&ip));
+        let standing = Standing {
+            is_own: has_address(&self.host_addresses.lock()),
+            is_private: has_address(&self.closed.lock()),
         };
-        if is_closed || has_address(&list_unreachable()) {
+        let is_open_to_sandbox = self.network == Network::PrivateNat && !standing.is_private;
+        let reach = if is_open_to_sandbox {
+            reach.max(Reach::Private)
+        } else {
+            reach
+        };
+        if ip.is_loopback() || ip.is_unspecified() || !reach.allows(ip.into(), standing) {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let socket = TcpSocket::new_v4()?;
-        match (reach, self.network) {
-            (HostReach::Host, _) => {}
-            (HostReach::Private, _) | (_, Network::PrivateNat) => {
-                set_priority(&socket, PRIVATE_PRIORITY)?
-            }
-            (HostReach::AsSandbox, _) => set_priority(&socket, PUBLIC_PRIORITY)?,
+        match reach {
+            Reach::Host => {}
+            Reach::Private => set_priority(&socket, PRIVATE_PRIORITY)?,
+            Reach::Public => set_priority(&socket, PUBLIC_PRIORITY)?,
         }
         connect_socket(socket, to).await
     }

@@ -1,5 +1,5 @@
 //! Lets connections to a listener of the daemon wait while no daemon listens. The host's model
-//! proxy calls this. See `docs/design/111-model-calls.md`.
+//! proxy calls this. See `docs/design/112-model-calls.md`.
 //!
 //! A rule drops the reset with which the kernel refuses a connection, so the client repeats its SYN.
 

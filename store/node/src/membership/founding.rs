@@ -1,13 +1,15 @@
 //! Founds or joins a cluster with nothing but a secret and the addresses of its first nodes.
 //! `tidepool-store run --secret` calls this. See `docs/design/22-joining.md`.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use quinn::Endpoint;
 use tidepool_basics::tasks;
-use tidepool_startup::address::resolve_all;
+use tidepool_startup::address::Address;
+use tidepool_startup::service_manager::report_status;
 use tidepool_store_client::{Client, ClientConfig, ClientIdentity};
 
 use crate::config::NodeConfig;
@@ -40,29 +42,82 @@ pub async fn found_or_join(cfg: &NodeConfig, secret: &StoreSecret) -> Result<(),
     let (own_addr, mut last_wait) = (cfg.advertise.unwrap_or(cfg.listen), String::new());
     loop {
         let operator = pki.issue(Role::Operator, PROBING_LIFETIME)?;
-        let mut addrs = resolve_all(&cfg.peers).await;
-        let is_first = resolve_all(&cfg.peers[..1]).await == [own_addr];
-        addrs.retain(|addr| *addr != own_addr);
-        let found = probe_all(&addrs, &operator).await;
+        let mut peers = Vec::new();
+        for name in &cfg.peers {
+            let addrs = name.resolve().await.unwrap_or_default();
+            peers.push(Peer::judge(name, addrs, own_addr));
+        }
+        let addrs = BTreeSet::from_iter(peers.iter().flat_map(|peer| peer.others.clone()));
+        let found = probe_all(&Vec::from_iter(addrs), &operator).await;
+        let answering = Vec::from_iter(found.iter().map(|(addr, _)| *addr));
+        let obstacle = find_obstacle(&peers, &answering);
         let members = found.iter().filter(|(_, peer)| peer.node().is_some());
         let members = Vec::from_iter(members.map(|(addr, _)| *addr));
-        let are_all_new = found.len() == addrs.len() && found.len() + 1 >= cfg.peers.len();
         let wait = if !members.is_empty() {
             match join_members(cfg, members, operator).await {
                 Err(StoreError::Network(why)) => why,
                 joined => break joined,
             }
-        } else if is_first && are_all_new && is_new() {
+        } else if let Some(obstacle) = obstacle {
+            obstacle
+        } else if is_new() {
             break pki.save_authority(data);
         } else {
-            let (answering, all) = (found.len() + 1, cfg.peers.len());
-            format!("{answering} of {all} peers answer; the first founds the cluster once all do")
+            "this node has begun to join a cluster, and no member answers".into()
         };
         if wait != last_wait {
             tracing::info!(reason = wait, "waiting for the cluster");
+            report_status(&format!("waiting for the cluster: {wait}"));
         }
         last_wait = wait;
         tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// One name in `--peers`.
+struct Peer {
+    name: String,
+    is_this_node: bool,
+    /// The addresses of the name that lead to other nodes.
+    others: Vec<SocketAddr>,
+}
+
+impl Peer {
+    /// Debian gives a machine's own name the address 127.0.1.1.
+    fn judge(name: &Address, mut addrs: Vec<SocketAddr>, own: SocketAddr) -> Self {
+        let is_own = |addr: &SocketAddr| {
+            let is_alias = addr.ip().is_loopback() && !own.ip().is_loopback();
+            *addr == own || (is_alias && addr.port() == own.port())
+        };
+        let is_this_node = addrs.iter().any(is_own);
+        addrs.retain(|addr| !is_own(addr));
+        Self {
+            name: name.to_string(),
+            is_this_node,
+            others: addrs,
+        }
+    }
+}
+
+/// Returns why this node may not found the cluster, if no address in `answering` is a member's.
+fn find_obstacle(peers: &[Peer], answering: &[SocketAddr]) -> Option<String> {
+    let is_missing = |peer: &&Peer| {
+        let has_address = peer.is_this_node || !peer.others.is_empty();
+        !has_address || peer.others.iter().any(|addr| !answering.contains(addr))
+    };
+    let missing = Vec::from_iter(peers.iter().filter(is_missing).map(|peer| &*peer.name));
+    let first = peers.first()?;
+    if !missing.is_empty() {
+        let (missing, first) = (missing.join(", "), &first.name);
+        Some(format!(
+            "no answer from {missing}; {first} founds the cluster once all peers answer"
+        ))
+    } else if answering.len() + 1 < peers.len() {
+        Some("several peers have the same address".into())
+    } else if !first.is_this_node || !first.others.is_empty() {
+        Some(format!("all peers answer, and {} founds it", first.name))
+    } else {
+        None
     }
 }
 
@@ -107,4 +162,44 @@ async fn join_members(
         tokio::time::sleep(TOKEN_LIFETIME / 20).await;
     }
     joined.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each part of `names` has the last numbers of one name's addresses. This node is number 1,
+    /// and 0 stands for loopback.
+    fn find(names: &[&[u8]], answering: &[u8]) -> Option<String> {
+        let locate = |n: &u8| match n {
+            0 => SocketAddr::from(([127, 0, 1, 1], 7480)),
+            n => SocketAddr::from(([10, 0, 0, *n], 7480)),
+        };
+        let judge = |(index, addrs): (usize, &&[u8])| {
+            let name = format!("store-{}:7480", index + 1).parse().unwrap();
+            Peer::judge(&name, addrs.iter().map(locate).collect(), locate(&1))
+        };
+        let peers = Vec::from_iter(names.iter().enumerate().map(judge));
+        find_obstacle(&peers, &Vec::from_iter(answering.iter().map(locate)))
+    }
+
+    #[test]
+    fn first_peer_founds_also_if_it_knows_itself_as_loopback() {
+        for own in [&[1][..], &[0], &[0, 1]] {
+            assert_eq!(find(&[own, &[2], &[3]], &[2, 3]), None);
+            assert!(find(&[&[2], own, &[3]], &[2, 3]).is_some());
+        }
+    }
+
+    #[test]
+    fn founding_waits_for_each_name_and_tells_which() {
+        let silent = find(&[&[1], &[2], &[3]], &[2]).unwrap();
+        assert!(
+            silent.starts_with("no answer from store-3:7480;"),
+            "{silent}"
+        );
+        assert_eq!(find(&[&[1], &[2], &[]], &[2]), Some(silent));
+        assert!(find(&[&[1], &[2], &[2]], &[2]).is_some());
+        assert!(find(&[&[1, 2], &[2], &[3]], &[2, 3]).is_some());
+    }
 }

@@ -3,6 +3,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod discovery;
+pub(crate) mod expiry;
 pub(crate) mod features;
 pub(crate) mod founding;
 pub(crate) mod host_news;

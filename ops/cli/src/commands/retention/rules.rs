@@ -6,6 +6,7 @@ use clap::Args;
 use tidepool_proto::DomainId;
 use tidepool_proto::api::retention::{Expiry, Keep, Label, Rule, RuleList, SetRule};
 use tidepool_proto::labels::parse_label;
+use tidepool_startup::seconds::parse_time;
 
 use super::plan::{format_scope, name_scope};
 use crate::client::Client;
@@ -31,7 +32,7 @@ pub(crate) struct SetArgs {
     #[arg(long)]
     keep_last: Option<u32>,
     /// Keep checkpoints younger than this, such as 12h or 7d
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_time)]
     keep_within: Option<Duration>,
     /// Keep the newest checkpoint of each hour, for this many hours
     #[arg(long)]
@@ -62,7 +63,7 @@ pub(crate) struct SetArgs {
 }
 
 fn parse_lifetime(text: &str) -> Result<Duration, String> {
-    let time = humantime::parse_duration(text).map_err(|e| e.to_string())?;
+    let time = parse_time(text)?;
     if time.as_secs() == 0 {
         return Err("the time is at least 1s".to_owned());
     }

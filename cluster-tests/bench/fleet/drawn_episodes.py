@@ -5,7 +5,7 @@ import random
 import shlex
 from dataclasses import dataclass
 
-from outside import MODEL_PORT, OUTSIDE_ADDRESS, OUTSIDE_PORT
+from outside_servers import MODEL_PORT, OUTSIDE_ADDRESS, OUTSIDE_PORT
 
 # The tests sleep for one of these times. The longer tests still run when a host loses its lease.
 TEST_TIMES_S = [1, 7]

@@ -20,7 +20,7 @@ from machine import say
 from cluster import IMAGE
 from drawn_episodes import Episode, draw_episode
 from faults import KINDS, Fault, FaultyCluster, strike
-from outside import serve_outside
+from outside_servers import serve_outside
 from twins import Outcome, Twins, count_figures, list_touching
 
 HERE = Path(__file__).resolve().parent

@@ -22,6 +22,7 @@ RIGHTS = {
     "post /v1/hosts": NO_HOSTS,
     "post /v1/images": NO_HOSTS,  # of the host's state
     "post /v1/hosts/key": "",  # without an invitation
+    "post /v1/images/{image}/pull": "",  # this host may contact no registry
     "get /v1/hosts/{host}/detour": "",  # only between hosts
     "* /v1/backups*": OPERATORS,
     "* /v1/retention/*": OPERATORS,
@@ -159,7 +160,7 @@ def test_team_reaches_no_address_of_its_host_by_a_url_or_a_pull(operator, found,
     def ask(service):
         return member.http.get(f"/v1/sandboxes/agent/model/{service}/echo").status_code
 
-    assert [ask(service) for service in urls] == [200, 502, 502]
+    assert [ask(service) for service in urls] == [200, 503, 503]
     for registry in [urls["literal"], urls["name"]]:
         with refused("the host's own"):
             member.cli(f"image pull {registry}/absent:1")

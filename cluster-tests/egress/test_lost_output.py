@@ -18,6 +18,8 @@ def test_command_with_input_that_loses_output_is_masked(host, create):
     with ThreadPoolExecutor() as pool:
         running = pool.submit(box.exec, script, input="words")
         wait_until("the command has begun", lambda: find_file("began"))
+        # A dump follows the input, and would leave the sandbox stopped. This turn comes after it.
+        box.exec("true")
         host.kill_daemon()
         find_file("began").unlink()
         wait_until("the command has printed", lambda: find_file("done"))

@@ -102,7 +102,8 @@ fn only_operators_manage_the_store_and_a_refused_certificate_is_named_once() {
             run_as(host, &operator, line).json();
         }
         for role in ["user", "host"] {
-            check_tenant(&connect_as(&issue(host, role, scratch)), &host.api());
+            let tenant = connect_as(&issue(host, role, scratch));
+            check_tenant(&tenant, role, &host.api());
         }
         check_refused_certificates(host, scratch);
         check_host_without_node(host, scratch, &operator);
@@ -110,7 +111,7 @@ fn only_operators_manage_the_store_and_a_refused_certificate_is_named_once() {
 }
 
 /// A tenant uses the host, and is refused every request that the document gives to operators.
-fn check_tenant(tenant: &Api, root: &Api) {
+fn check_tenant(tenant: &Api, role: &str, root: &Api) {
     assert_eq!(tenant.ask(calls::list_images()).unwrap()[0].name, "small");
     let (node, sandbox, minutes, uses) = (NodeId(1), || "web".to_owned(), 1, 1);
     let drain = SetNodeState {
@@ -172,13 +173,17 @@ fn check_tenant(tenant: &Api, root: &Api) {
         for_operators.count(),
         "a request is missing above"
     );
-    // As in b337477.
-    let invitation = tenant.ask(calls::invite_hosts(&InviteHosts {
+    let invite = calls::invite_hosts(&InviteHosts {
         minutes,
         uses,
         spot: false,
-    }));
-    assert!(!invitation.unwrap().token.is_empty());
+    });
+    if role == "host" {
+        assert_eq!(tenant.expect_failure(invite).kind(), ErrorKind::Denied);
+    } else {
+        // As in b337477.
+        assert!(!tenant.ask(invite).unwrap().token.is_empty());
+    }
     for refusal in refusals {
         assert_eq!(refusal.kind(), ErrorKind::Denied, "{refusal}");
     }

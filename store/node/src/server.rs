@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use crate::api::{self, Api, ApiResponse, roles};
 use crate::context::NodeContext;
 use crate::membership::cluster;
-use crate::membership::expiry::wait_for_expiry;
+use crate::membership::expiry::{has_expired, wait_for_expiry};
 use crate::membership::pki::{Caller, Role};
 use crate::request_error::RequestError;
 use crate::request_memory::{RequestMemory, Reservation, Share};
@@ -108,6 +108,10 @@ impl Server {
         {
             return refuse(&why);
         }
+        let expired = format!("certificate {} has expired", caller.serial.short());
+        if caller.role != Role::Store && has_expired(&connection) {
+            return refuse(&expired);
+        }
         let share = self.request_memory.share_of(&caller);
         // Dropping the set aborts the requests of a closed connection. Clients repeat them.
         let mut requests = JoinSet::new();
@@ -115,9 +119,7 @@ impl Server {
         loop {
             let accepted = tokio::select! {
                 accepted = connection.accept_bi() => accepted,
-                () = &mut expiry => {
-                    return refuse(&format!("certificate {} has expired", caller.serial.short()));
-                }
+                () = &mut expiry => return refuse(&expired),
             };
             match accepted {
                 Ok(_) if self.context.revocations.contains(&caller.serial) => {

@@ -22,6 +22,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_rustls::server::TlsStream;
 
+use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::membership::admitted::{AdmittedStream, ShownCertificate};
 use crate::membership::certificate::HostCertificate;
@@ -136,11 +137,16 @@ async fn admit(
     };
     let role = tidepool_store_node::role_of(shown).ok();
     let CertificateFacts { serial, validity } = CertificateFacts::from_der(shown).ok()?;
-    let is_of_host = matches!(role, Some(Role::Host(_)));
-    (admission.revocations).watch_expiry(serial, validity.expires_ms, is_of_host);
-    let is_revoked = admission.revocations.contains(&serial);
-    let revoked = is_revoked.then(|| "it was revoked".to_owned());
-    let Some(reason) = revoked.or_else(|| judge_role(role.clone(), &admission.domain)) else {
+    // TLS does not check the certificate of a session that it resumes.
+    let ended = if validity.expires_ms <= now_ms() {
+        Some("it has expired".to_owned())
+    } else {
+        let is_of_host = matches!(role, Some(Role::Host(_)));
+        (admission.revocations).watch_expiry(serial, validity.expires_ms, is_of_host);
+        let is_revoked = admission.revocations.contains(&serial);
+        is_revoked.then(|| "it was revoked".to_owned())
+    };
+    let Some(reason) = ended.or_else(|| judge_role(role.clone(), &admission.domain)) else {
         return Some(AdmittedStream {
             stream,
             pass: Pass::without_end(),

@@ -15,11 +15,19 @@ use crate::replication::driver::now_ms;
 const LONGEST_SLEEP_MS: u64 = 60_000;
 const RETRY: Duration = Duration::from_secs(1);
 
+fn read_facts(connection: &Connection) -> Option<CertificateFacts> {
+    CertificateFacts::from_der(&find_peer_certificate(connection)?).ok()
+}
+
+/// TLS does not check the certificate of a session that it resumes.
+pub(crate) fn has_expired(connection: &Connection) -> bool {
+    read_facts(connection).is_some_and(|facts| facts.validity.expires_ms <= now_ms())
+}
+
 /// Returns once the newest renewal of a listed certificate has expired. The holder of an unlisted
 /// certificate has the authority's key, so its connections have no end.
 pub(crate) async fn wait_for_expiry(context: &Arc<NodeContext>, connection: &Connection) {
-    let shown = find_peer_certificate(connection);
-    let Some(facts) = shown.and_then(|der| CertificateFacts::from_der(&der).ok()) else {
+    let Some(facts) = read_facts(connection) else {
         return std::future::pending().await;
     };
     let mut end_ms = facts.validity.expires_ms;

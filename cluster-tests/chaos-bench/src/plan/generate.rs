@@ -241,7 +241,7 @@ fn insert_operation(steps: &mut Vec<Step>, operation: Operation, rarity: u64, ra
 fn add_trainers(Script { setup, steps }: &mut Script, seed: u64) {
     let random = &mut Random::new(seed.rotate_left(24) ^ 111);
     if seed % 2 == 1 {
-        let options = ["--mask-cpu-wait=30", "--lend-path=none"];
+        let options = ["--mask-cpu-wait=30", "--lend-path=/var/tmp"];
         setup.host_options.extend(options.map(String::from));
     }
     insert_operation(steps, Operation::RestartTrainer, 8, random);

@@ -91,7 +91,7 @@ pub(crate) async fn set_team(host: &Host, name: &str, new: SetTeam) -> Result<Te
     Ok(team.info)
 }
 
-/// Lists the sandboxes that have a mount, a network or a model server whose grant their team has lost.
+/// Lists the sandboxes that need a grant which their team has lost.
 async fn list_beyond_grants(host: &Host, team: &Team) -> Result<Vec<String>> {
     let mut names = Vec::new();
     if team.withdrawn == Withdrawn::default() {

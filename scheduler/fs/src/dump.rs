@@ -15,7 +15,7 @@ use std::sync::Arc;
 use tidepool_proto::recipe::{MAX_SEGMENTS, Recipe, Segment};
 use tidepool_proto::tree::{Kind, Meta, TreeNode};
 use tidepool_proto::{ChunkName, DomainKey, TreeId};
-use tidepool_scheduler_core::chunking::{ChunkingError, build_content};
+use tidepool_scheduler_core::chunking::{Chunker, ChunkingError, build_content};
 use tidepool_scheduler_core::pages::{PackContents, PackStats, PageIndex, PagePacker};
 use tidepool_scheduler_core::slicing::SlicedRecipe;
 
@@ -23,7 +23,7 @@ use crate::capture::{
     CaptureContext, CaptureError, CaptureOptions, chunking_error, display_path, emitter,
     encode_tree, io_error, open_root, walk_root,
 };
-use crate::chunks::{ChunkSink, ChunkSource, SourceError};
+use crate::chunks::{ChunkSink, ChunkSource, SinkError, SourceError};
 use crate::file_parts::{FilePart, ReadError, read_parts};
 use crate::index::{Leaf, Name, TreeIndex};
 use crate::restore::{RestoreError, RestoreOptions, restore_tree};
@@ -54,7 +54,7 @@ pub enum ImagePart {
     Stored(Segment),
 }
 
-/// The parts of the page images whose files are not whole, by their file names.
+/// The parts of the images whose files are not whole, by their file names.
 pub type PartialImages = BTreeMap<Vec<u8>, Vec<ImagePart>>;
 
 /// Captures the image files in `dir`.
@@ -81,6 +81,7 @@ pub fn capture_partial_dump(
     let root = open_root(dir)?;
     let mut ctx = CaptureContext::new(key, CaptureOptions::default(), sink);
     ctx.page_images = Some(Vec::new());
+    ctx.partial_files = partial.keys().cloned().collect();
     let mut index = walk_root(&mut ctx, root.as_fd())?;
     let (stats, recipes) = pack_page_images(&mut ctx, &mut index, root.as_fd(), partial, pages)?;
     let captured = encode_tree(&mut ctx, index, None)?;
@@ -94,6 +95,34 @@ pub fn capture_partial_dump(
         packs: recipes.values().flat_map(Recipe::chunks).collect(),
         recipes,
     })
+}
+
+/// Chunks a file that is the same in many dumps. Their [`PartialImages`] can name its segments.
+pub fn capture_shared_file(
+    fd: BorrowedFd<'_>,
+    name: &[u8],
+    key: &DomainKey,
+    sink: &mut dyn ChunkSink,
+) -> Result<Recipe, CaptureError> {
+    let stat = sys::stat_fd(fd).map_err(|e| io_error("stat", name, e))?;
+    let (mut chunker, mut emit) = (Chunker::new(key), emitter(sink));
+    read_parts(fd, &stat, &mut Vec::new(), |part| match part {
+        FilePart::Hole { len } => chunker.push_hole(len, &mut emit),
+        FilePart::Data { bytes, .. } => chunker.push(bytes, &mut emit),
+    })
+    .map_err(|e| convert_read_error(name, e))?;
+    let recipe = chunker.finish(&mut emit);
+    recipe.map_err(|e| chunking_error(name, e))
+}
+
+fn convert_read_error(name: &[u8], error: ReadError<ChunkingError<SinkError>>) -> CaptureError {
+    match error {
+        ReadError::Io(e) => io_error("read", name, e),
+        ReadError::Consumer(e) => chunking_error(name, e),
+        ReadError::Truncated => CaptureError::Changed {
+            path: display_path(name),
+        },
+    }
 }
 
 /// A page image whose pages are packed. Its recipe is known only after all images are packed.
@@ -180,13 +209,7 @@ fn pack_page_image(
         FilePart::Hole { len } => packer.push_hole(len, &mut emit),
         FilePart::Data { bytes, .. } => packer.push(bytes, &mut emit),
     })
-    .map_err(|e| match e {
-        ReadError::Io(e) => io_error("read", &name, e),
-        ReadError::Consumer(e) => chunking_error(&name, e),
-        ReadError::Truncated => CaptureError::Changed {
-            path: display_path(&name),
-        },
-    })?;
+    .map_err(|e| convert_read_error(&name, e))?;
     ctx.read_bytes += stat.size;
     ctx.read_files += 1;
     Ok(PackedImage {

@@ -85,6 +85,16 @@ pub(crate) fn add_to_images(mut init: &fs::File, images: &Path) -> Result<()> {
     copy().context(|| "cannot copy init to the process images".into())
 }
 
+/// Adds an empty file with init's mode to process images. Returns its name.
+pub(crate) fn add_empty_to_images(init: &fs::File, images: &Path) -> Result<&'static str> {
+    let add = || {
+        let file = fs::File::create(images.join(FILE_NAME))?;
+        file.set_permissions(init.metadata()?.permissions())
+    };
+    add().context(|| "cannot add init to the process images".into())?;
+    Ok(FILE_NAME)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

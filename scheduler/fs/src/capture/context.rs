@@ -90,6 +90,8 @@ pub(crate) struct CaptureContext<'a> {
     /// Set for a CRIU dump: collects the names of the root's `pages-*.img` files, which the walk
     /// skips and `dump` packs afterwards.
     pub(crate) page_images: Option<Vec<Vec<u8>>>,
+    /// Further files of a dump that lack stored parts, and are therefore treated as page images.
+    pub(crate) partial_files: Vec<Vec<u8>>,
 }
 
 impl<'a> CaptureContext<'a> {
@@ -110,6 +112,7 @@ impl<'a> CaptureContext<'a> {
             read_files: 0,
             notes: Vec::new(),
             page_images: None,
+            partial_files: Vec::new(),
         }
     }
 

@@ -120,7 +120,7 @@ fn read_dir(
             ctx.add_note(&at, "a mounted file, left out");
         } else if let Some(page_images) = &mut ctx.page_images
             && path.is_empty()
-            && is_page_image(&name)
+            && (is_page_image(&name) || ctx.partial_files.contains(&name))
         {
             page_images.push(name);
         } else {

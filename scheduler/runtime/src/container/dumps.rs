@@ -32,6 +32,12 @@ impl Dump {
     pub fn add_init(&self) -> Result<()> {
         inits::add_to_images(&self.init, &self.images)
     }
+
+    /// As [`Self::add_init`], but leaves the file empty. Returns its name and the program.
+    pub fn add_empty_init(&self) -> Result<(&'static str, &File)> {
+        let name = inits::add_empty_to_images(&self.init, &self.images)?;
+        Ok((name, &self.init))
+    }
 }
 
 impl Containers {

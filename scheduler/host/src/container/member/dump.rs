@@ -112,8 +112,7 @@ impl ObservedMember {
             let own = dump.clone();
             let mut sink = upload.sink();
             let captured = tasks::spawn_blocking(move || {
-                own.images.add_init()?;
-                (pages.lock()).capture(&own.dir.path(), &own.images.pages, &key, &mut sink)
+                (pages.lock()).capture(&own.dir.path(), &own.images, &key, &mut sink)
             });
             let captured = captured.await?;
             dump.dir.probe()?;

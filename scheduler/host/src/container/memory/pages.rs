@@ -2,19 +2,23 @@
 //! with them, and staging supplies those of restored sandboxes.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tidepool_fs::ChunkSink;
-use tidepool_fs::dump::{CapturedDump, ImagePart, PartialImages, capture_partial_dump};
-use tidepool_proto::recipe::Segment;
+use tidepool_fs::dump::{
+    CapturedDump, ImagePart, PartialImages, capture_partial_dump, capture_shared_file,
+};
+use tidepool_proto::recipe::{Recipe, Segment};
 use tidepool_proto::{ChunkName, DomainKey, TreeId};
-use tidepool_runtime::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};
+use tidepool_runtime::{Dump, DumpSerial, PagePart, PageSource, Reuse};
 use tidepool_scheduler_core::pages::{PAGE, PackContents, PageIndex};
 use tidepool_scheduler_core::slicing::SlicedRecipe;
 
-use crate::error::{HostError, Result, chain};
+use crate::error::{Context, HostError, Result, chain};
 
 /// Limit of the pages of older restores whose names are kept: 4 GiB, for 32 MiB of names.
 const MAX_RESTORED_PAGES: usize = 1 << 20;
@@ -53,6 +57,8 @@ pub(crate) struct SandboxPages {
     last: Option<LastDump>,
     /// The store lacks packs that the last dump referred to without reading their pages.
     has_lost_packs: bool,
+    /// The stored init program, by the device and the inode of its file, which never changes.
+    init: Option<((u64, u64), Recipe)>,
 }
 
 struct LastDump {
@@ -83,12 +89,12 @@ impl SandboxPages {
     pub(crate) fn capture(
         &mut self,
         dir: &Path,
-        dumped: &DumpedPages,
+        dump: &Dump,
         key: &DomainKey,
         sink: &mut dyn ChunkSink,
     ) -> Result<CapturedDump> {
-        let mut partial = PartialImages::new();
-        for (image, parts) in &dumped.images {
+        let mut partial = PartialImages::from([self.add_init(dump, key, sink)?]);
+        for (image, parts) in &dump.pages.images {
             let parts = self.resolve_parts(parts).ok_or_else(|| {
                 HostError::failed("process images refer to pages that the last dump lacks")
             })?;
@@ -99,6 +105,25 @@ impl SandboxPages {
         }
         capture_partial_dump(dir, &partial, key, &mut self.index, sink)
             .map_err(|e| HostError::failed(format!("chunking process images: {}", chain(&e))))
+    }
+
+    /// Adds init to the images by its stored segments. Only the first dump reads that program.
+    fn add_init(
+        &mut self,
+        dump: &Dump,
+        key: &DomainKey,
+        sink: &mut dyn ChunkSink,
+    ) -> Result<(Vec<u8>, Vec<ImagePart>)> {
+        let (name, file) = dump.add_empty_init()?;
+        let metadata = file.metadata().context("reading init")?;
+        let id = (metadata.dev(), metadata.ino());
+        let recipe = match self.init.take().filter(|(known, _)| *known == id) {
+            Some((_, recipe)) => recipe,
+            None => capture_shared_file(file.as_fd(), name.as_bytes(), key, sink)
+                .map_err(|e| HostError::failed(format!("chunking init: {}", chain(&e))))?,
+        };
+        let segments = self.init.insert((id, recipe)).1.segments.iter().copied();
+        Ok((name.into(), segments.map(ImagePart::Stored).collect()))
     }
 
     fn resolve_parts(&self, parts: &[PagePart]) -> Option<Vec<ImagePart>> {
@@ -138,6 +163,7 @@ impl SandboxPages {
     /// Forgets packs that the store lacks, so that the pages that were read are packed again.
     pub(crate) fn forget_packs(&mut self, missing: &[ChunkName]) {
         self.index.forget_packs(missing);
+        self.init = None;
     }
 
     /// Makes the next dump read all pages.

@@ -32,7 +32,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--binaries", help="with kvm: the built programs; default: a debug build")
     suites = list(PROBE_SETS)
     parser.add_argument("--kernels", nargs="+", choices=suites, default=suites, help="default: all")
-    parser.add_argument("--steps", nargs="+", choices=STEPS, help="default: the first eight")
+    parser.add_argument("--steps", nargs="+", choices=STEPS, help="default: the first nine")
     parser.add_argument(
         "--jobs", type=int, choices=[1, 2, 3], default=2, help="guests at a time; default: 2"
     )

@@ -196,6 +196,11 @@ impl TestHost {
         self.options.extend([name.into(), value.into()]);
     }
 
+    /// As [`Self::add_option`], for an option without a value.
+    pub fn add_flag(&mut self, name: &str) {
+        self.options.push(name.into());
+    }
+
     /// Removes all further options of the daemon, for its next start.
     pub fn clear_options(&mut self) {
         self.options.clear();

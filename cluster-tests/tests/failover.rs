@@ -1,5 +1,6 @@
 //! Sandboxes that outlive their host: failover, a host that comes back, moves and drains.
 
+mod clones;
 mod departures;
 pub(crate) mod leases;
 mod links;

@@ -142,12 +142,15 @@ def use_package() -> dict[str, float]:
 
 def use_wheel() -> None:
     run(f"{APT} install python3-venv && python3 -m venv venv")
-    run("venv/bin/pip install --no-index --find-links wheels packages/*.whl")
+    run("venv/bin/pip install --no-index --find-links wheels packages/*manylinux*.whl")
     activate = ". venv/bin/activate"
     command = run(f"{activate}; command -v tidepool")
     expect("the wheel has the command line", command, "/root/venv/bin/tidepool")
     run_first_session("with the wheel", activate)
     expect("the wheel has the client", run('venv/bin/python -c "$1"', TRAINER), "42")
+    run("venv/bin/pip install --no-index --force-reinstall --no-deps packages/*-any.whl")
+    expect("the pure wheel has no program", Path("venv/bin/tidepool").exists(), False)
+    expect("the pure wheel has the client", run('venv/bin/python -c "$1"', TRAINER), "42")
 
 
 def use_vm_package() -> None:

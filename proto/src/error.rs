@@ -76,6 +76,8 @@ pub enum RefusalReason {
     NameTaken = 1,
     /// The host that claims a sandbox is not active.
     HostClosed = 2,
+    /// Another machine renews the lease of the host that registers.
+    IdTaken = 3,
 }
 
 impl RefusalReason {
@@ -85,7 +87,7 @@ impl RefusalReason {
     }
 
     pub fn decode(number: u32) -> Option<Self> {
-        let all = [Self::NameTaken, Self::HostClosed];
+        let all = [Self::NameTaken, Self::HostClosed, Self::IdTaken];
         all.into_iter().find(|reason| *reason as u32 == number)
     }
 }

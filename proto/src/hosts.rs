@@ -4,12 +4,13 @@
 //! `proto/wire/hosts.proto` defines the messages. They are operations of the requests and responses
 //! in [`crate::wire`].
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::HostId;
 use crate::cpu::list_cpu_misfits;
 use crate::manifest::Compat;
-use crate::needs::PLACEMENT;
+use crate::needs::{NO_SANDBOXES, OWN_ID, PLACEMENT};
 
 pub use crate::messages::{
     AssignSandbox, Assignment, AssignmentInfo, AssignmentNews, AssignmentRequest, ChangeHost, Host,
@@ -19,6 +20,8 @@ pub use crate::messages::{
 
 /// The length of a lease, from the moment in which the host asked for it.
 pub const LEASE: Duration = Duration::from_secs(3);
+/// So many first bytes of a run are the same in all runs of one boot and one state directory.
+pub const MACHINE_BYTES: usize = 8;
 /// The longest name of a host, in bytes.
 pub const MAX_HOST_NAME: usize = 63;
 /// The longest reason of a change, in bytes.
@@ -123,7 +126,30 @@ impl Host {
 
     /// Returns whether it would start a new sandbox now.
     pub fn takes_sandboxes(&self) -> bool {
-        self.state == HostState::Active.code() && !self.is_restarting()
+        self.state == HostState::Active.code()
+            && !self.is_restarting()
+            && !self.is_only_for_requests()
+    }
+
+    /// Returns whether it has the setting `no-sandboxes`.
+    pub fn is_only_for_requests(&self) -> bool {
+        self.has_feature(NO_SANDBOXES)
+    }
+
+    /// Returns whether this registration comes from another machine than `holder`, the stored
+    /// record with its id, while that has a lease. `docs/design/113-clones.md` has the reasons.
+    pub fn is_rival_of(&self, holder: &Self) -> bool {
+        let read_ip = |host: &Self| host.addr.parse().ok().map(|addr: SocketAddr| addr.ip());
+        let is_upgrade = !holder.has_feature(OWN_ID)
+            && (holder.is_restarting() || read_ip(holder) == read_ip(self));
+        let is_same_machine = self.run.get(..MACHINE_BYTES) == holder.run.get(..MACHINE_BYTES)
+            || self.addr == holder.addr;
+        let has_lease = HostState::of(holder.state).is_some_and(HostState::has_lease);
+        has_lease && self.has_feature(OWN_ID) && !is_same_machine && !is_upgrade
+    }
+
+    fn has_feature(&self, name: &str) -> bool {
+        self.features().iter().any(|feature| feature == name)
     }
 
     /// Returns whether this host has all features that a sandbox needs.
@@ -133,7 +159,7 @@ impl Host {
 
     /// Returns whether it reports its load, and moves its sandboxes by itself while it is draining.
     pub fn knows_placement(&self) -> bool {
-        self.features().iter().any(|feature| feature == PLACEMENT)
+        self.has_feature(PLACEMENT)
     }
 }
 
@@ -177,6 +203,32 @@ mod tests {
         assert!(same.iter().all(|other| old.list_misfits(other).is_empty()));
         assert_eq!(old.list_misfits(&profile("6.1.0", "sse")).len(), 2);
         assert_eq!(old.list_misfits(&profile("", "avx sse")).len(), 1);
+    }
+
+    #[test]
+    fn only_another_machine_is_a_rival_and_only_during_a_lease() {
+        let build = |machine: u8, run: u8, addr: &str, features: &[&str]| Host {
+            run: [[machine; 8], [run; 8]].concat().into(),
+            addr: addr.into(),
+            state: HostState::Active.code(),
+            profile: Some(HostProfile {
+                features: features.iter().map(ToString::to_string).collect(),
+                ..HostProfile::default()
+            }),
+            ..Host::default()
+        };
+        let mut holder = build(1, 1, "10.0.0.1:1", &[OWN_ID]);
+        let clone = build(2, 2, "10.0.0.2:1", &[OWN_ID]);
+        assert!(clone.is_rival_of(&holder));
+        let restarted = build(1, 2, "10.0.0.2:1", &[OWN_ID]);
+        let rebooted = build(2, 2, "10.0.0.1:1", &[OWN_ID]);
+        let mut older = build(3, 3, "10.0.0.1:2", &[]);
+        for host in [&restarted, &rebooted, &older] {
+            assert!(!host.is_rival_of(&holder));
+        }
+        assert!(clone.is_rival_of(&older) && !rebooted.is_rival_of(&older));
+        (older.restart_s, holder.state) = (60, HostState::Lost.code());
+        assert!(!clone.is_rival_of(&older) && !clone.is_rival_of(&holder));
     }
 
     #[test]

@@ -22,7 +22,12 @@ pub const BUILT_IN: &[&str] = &[
     MODEL_SERVERS,
     LATE_RULES,
     CONTAINER_SETTINGS,
+    OWN_ID,
 ];
+/// The host's runs name its machine, and it takes a new id if another machine has its id.
+pub const OWN_ID: &str = "tidepool.own-id";
+/// The host takes no sandboxes, by its setting.
+pub const NO_SANDBOXES: &str = "tidepool.no-sandboxes";
 /// The host filters a sandbox's traffic, and keeps its ledger of writes.
 pub const EGRESS: &str = "tidepool.egress";
 /// The host lets the writes pass that a policy calls `repeatable`.
@@ -76,7 +81,10 @@ pub fn check_names(names: &[String]) -> Result<(), String> {
 
 /// Returns whether only a later release implements a feature.
 pub fn is_of_later_release(name: &str) -> bool {
-    name.starts_with(BUILT_IN_PREFIX) && !BUILT_IN.contains(&name) && !is_of_vms(name)
+    name.starts_with(BUILT_IN_PREFIX)
+        && !BUILT_IN.contains(&name)
+        && !is_of_vms(name)
+        && name != NO_SANDBOXES
 }
 
 pub fn is_of_vms(name: &str) -> bool {

@@ -80,6 +80,19 @@ step_session() {
     tidepool sandbox rm box copy
 }
 
+step_network() {
+    local route='import socket
+probe = socket.socket(type=socket.SOCK_DGRAM)
+probe.connect(("192.0.2.1", 9))
+print(len(socket.if_nameindex()) > 1)'
+    import_image
+    tidepool sandbox create linked --image debian --network
+    expect_equal "the sandbox's route" True "$(tidepool exec linked -- python3 -IS -c "$route")"
+    tidepool restore --force linked
+    expect_equal "the restored route" True "$(tidepool exec linked -- python3 -IS -c "$route")"
+    tidepool sandbox rm linked
+}
+
 step_calls() {
     local sandbox table=(python3 -IS /root/calls.py)
     import_image

@@ -4,10 +4,12 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use tidepool_cluster_tests::output::{EXIT_FAILED, EXIT_UNAVAILABLE};
+use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{CommandOutput, TestHost, program, run_command, wait_until};
 
 use super::operators::{run, run_as};
 use super::{ADDR, issue, with_listening_host};
+use crate::upgrade::LAST;
 
 /// Issues a certificate that soon expires. A user's warns in its last third, which must outlast
 /// the age of the leader's survey.
@@ -77,6 +79,32 @@ fn hosts_certificate_renews_itself_and_a_users_warns_before_it_expires() {
         tidepool_cluster_tests::issue_certificate(&first.state().join("store"), "host", &files);
         wait_until("the host takes the new files", || renewals() > 0);
         assert_eq!(run(&second, "image list").json()[0]["name"], "small");
+    });
+}
+
+#[test]
+fn connection_outlives_its_first_certificate_also_from_the_last_release() {
+    with_listening_host(|first, scratch| {
+        let hosts = [("new", None), ("old", Some(Release::find(LAST)))].map(|(name, release)| {
+            let mut host = TestHost::prepare();
+            host.daemon_release = release;
+            host.add_option("--store", ADDR);
+            host.add_option("--host-name", name);
+            host.add_option("--domain-key", first.state().join("domain.key"));
+            let identity = issue_short(first, "host", &scratch.join(name));
+            host.add_option("--store-identity", identity);
+            host.start();
+            host
+        });
+        let later = issue_short(first, "user", scratch);
+        wait_until("the first certificates have expired", || {
+            is_refused_as_expired(&run_as(first, &later, "image list"))
+        });
+        for host in &hosts {
+            assert_eq!(run(host, "image list").json()[0]["name"], "small");
+            let log = host.log();
+            assert!(!log.contains("expired"), "{log}");
+        }
     });
 }
 

@@ -138,7 +138,7 @@ fn work_waits_for_the_first_host_and_a_notice_saves_what_no_host_takes() {
         fleet.host(0).cli(["status"]).json()["memory"]["waiting"] == 1
     });
     let imitation = CloudImitation::start(&fleet.open_host_network(1));
-    configure(fleet.host_mut(1), "gcp", &token, &imitation);
+    configure(fleet.host_mut(1), "azure", &token, &imitation);
     fleet.host_mut(1).start();
     let id = id_of(&CommandOutput::wait_for(creation).json());
 

@@ -104,6 +104,13 @@ groups:
         annotations:
           summary: "A draining host keeps sandboxes that no other host fits, or that run a command with input."
           description: "Add a host, end the command, or evacuate the draining host."
+      - alert: TidepoolHostUnmatched
+        expr: max by (job) (tidepool_conditions{kind="host_unmatched"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "No other host can restore the processes of a host."
+          description: "Add a host with the same kind of CPU, and with a kernel and a CRIU that are as new."
       - alert: TidepoolTurnsUnprotected
         expr: max by (job) (tidepool_conditions{kind="turns_unprotected"}) > 0
         for: 1m

@@ -107,6 +107,7 @@ pub enum ConditionKind {
     DiskFilling,
     MemoryFull,
     DrainBlocked,
+    HostUnmatched,
     TurnsUnprotected,
     ProcessesUnsaved,
     WritesWaiting,
@@ -139,6 +140,7 @@ impl ConditionKind {
         Self::DiskFilling,
         Self::MemoryFull,
         Self::DrainBlocked,
+        Self::HostUnmatched,
         Self::TurnsUnprotected,
         Self::ProcessesUnsaved,
         Self::WritesWaiting,
@@ -172,6 +174,7 @@ impl ConditionKind {
             Self::DiskFilling => "disk_filling",
             Self::MemoryFull => "memory_full",
             Self::DrainBlocked => "drain_blocked",
+            Self::HostUnmatched => "host_unmatched",
             Self::TurnsUnprotected => "turns_unprotected",
             Self::ProcessesUnsaved => "processes_unsaved",
             Self::WritesWaiting => "writes_waiting",
@@ -265,6 +268,19 @@ pub struct HostReport {
     pub conditions: Vec<Condition>,
     /// The values of its option `private-range`.
     pub private_ranges: Vec<String>,
+    /// The tickets of the starts that it has refused lately, since it takes no sandboxes.
+    pub refused_tickets: Vec<u64>,
+}
+
+/// The figures by which an autoscaler sizes the hosts of a domain.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FleetCapacity {
+    /// The memory for sandboxes on the hosts that take sandboxes.
+    pub memory_bytes: u64,
+    pub free_bytes: u64,
+    /// The sandboxes and creations that need a host with room.
+    pub waiting: u64,
 }
 
 /// The leader's response to a [`HostReport`].
@@ -281,4 +297,6 @@ pub struct FleetHealth {
     pub is_draining: bool,
     /// The sandboxes of the domain whose newest checkpoint lacks chunks.
     pub broken_heads: Vec<SandboxId>,
+    /// Absent if the leader is of a release before 0.7, or lacks the reports of hosts.
+    pub capacity: Option<FleetCapacity>,
 }

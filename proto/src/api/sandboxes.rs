@@ -86,7 +86,7 @@ pub struct CreateSandbox {
     pub model_urls: BTreeMap<String, String>,
     /// Model servers, as `HOST[:PORT]` or `@models`. The sandbox can reach them, and each step that
     /// it sends there ends a turn. Default: with a network, those of its team or else of its host.
-    /// Send them to the strict route.
+    /// The only entry `none` turns that default off. Send them to the strict route.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub model_at: Vec<String>,
     /// Makes [`Fallback::Older`] the default of `if_unrestorable`.

@@ -63,7 +63,9 @@ pub use entry::{Entry, LedgerMark};
 pub use keeper::Keeper;
 pub use knock::answer_knock;
 pub use ledger::{CaptureHold, Ledger, PATIENCE, Patience};
-pub use model_servers::{ModelServers, Reach, check_model_servers, names_private_address};
+pub use model_servers::{
+    ModelServers, Reach, check_model_servers, list_named_servers, names_private_address,
+};
 pub use names::KnownNames;
 pub use notes::Notes;
 pub use proxy::{EgressProxy, Setup};

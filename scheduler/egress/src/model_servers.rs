@@ -6,6 +6,8 @@ use tidepool_proto::addresses::is_public;
 use crate::models::{PRESET, parse_preset};
 use crate::target::{Hosts, Pattern};
 
+const NO_SERVER: &str = "none";
+
 const MAX_SERVERS: usize = 32;
 
 #[derive(Debug, Clone)]
@@ -47,7 +49,17 @@ impl ModelServers {
 
 /// Checks the setting of a sandbox, a team or a host.
 pub fn check_model_servers(texts: &[String]) -> Result<(), String> {
+    if texts.iter().any(|text| text == NO_SERVER) {
+        return Err(format!(
+            "`{NO_SERVER}` means no model server, and cannot stand beside one"
+        ));
+    }
     ModelServers::parse(texts, |_| Reach::Public).map(drop)
+}
+
+/// Returns a list without the word for no server, if that is its only entry.
+pub fn list_named_servers(texts: &[String]) -> &[String] {
+    if texts == [NO_SERVER] { &[] } else { texts }
 }
 
 /// Returns whether a server is named by an address that is not public.

@@ -13,7 +13,7 @@ use tidepool_proto::{DomainId, ErrorKind, GcRound, GroupId, NodeId};
 use tidepool_store_client::Client;
 use tidepool_store_client::event_queue::{EventQueue, NewEvent};
 use tidepool_store_raft::Members as _;
-use tidepool_store_state_machine::supervisor::Leases;
+use tidepool_store_state_machine::leases::Leases;
 use tidepool_store_state_machine::{Command, GcState, KvRead, ReadError, Reply, ShardStats, keys};
 
 use crate::clock::Clock;
@@ -58,6 +58,8 @@ pub(crate) struct NodeContext {
     pub(crate) counters: Arc<Counters>,
     /// The leases of hosts, while this node leads the meta group.
     pub(crate) leases: Mutex<Leases>,
+    /// Held from the check of a host's registration until its commit.
+    pub(crate) registering: tokio::sync::Mutex<()>,
     pub(crate) host_news: HostNews,
     /// Images that hosts have read here since automatic retention last looked.
     pub(crate) read_images: Mutex<HashSet<String>>,

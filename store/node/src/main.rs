@@ -1,7 +1,7 @@
 //! The program `tidepool-store`: runs a store node alone, and prepares and administers it.
 
 use std::io::IsTerminal;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use anyhow::Context;
 use clap::{Parser, Subcommand, ValueEnum};
 use tidepool_basics::tasks;
 use tidepool_proto::DomainId;
-use tidepool_startup::address::{Address, parse_listen_address};
+use tidepool_startup::address::{Address, find_own_address, parse_listen_address};
 use tidepool_startup::lifetime::parse_lifetime;
 use tidepool_startup::{config_file, manuals, service_manager};
 use tidepool_store_client::{Client, ClientConfig};
@@ -47,7 +47,7 @@ enum Command {
         #[arg(default_value = "127.0.0.1:7480")]
         listen: SocketAddr,
         /// Address at which nodes and clients reach this node, if that address differs from
-        /// --listen
+        /// --listen [default: for 0.0.0.0, the address from which this machine reaches --peers]
         #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
         advertise: Option<SocketAddr>,
         /// Host names of all nodes, including this node. The nodes find each other by these names,
@@ -231,6 +231,13 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
             peers,
             secret,
         } => {
+            let advertise = match advertise {
+                None if listen.ip().is_unspecified() && !peers.is_empty() => {
+                    let own = runtime()?.block_on(wait_for_own_address(&peers));
+                    Some(SocketAddr::new(own, listen.port()))
+                }
+                given => given,
+            };
             let cfg = NodeConfig {
                 peers,
                 certificate_lifetime,
@@ -348,6 +355,22 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
             eprintln!("note: the holder of this certificate {grant}");
             Ok(())
         }
+    }
+}
+
+async fn wait_for_own_address(peers: &[Address]) -> IpAddr {
+    let mut last_wait = String::new();
+    loop {
+        let wait = match find_own_address(peers).await {
+            Ok(own) => return own,
+            Err(e) => format!("waiting for a route to a peer: {e}"),
+        };
+        if wait != last_wait {
+            tracing::info!("{wait}");
+            service_manager::report_status(&wait);
+        }
+        last_wait = wait;
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 

@@ -31,10 +31,12 @@ use crate::maintenance::integrity::Auditor;
 use crate::maintenance::scrub::Scrubber;
 use crate::maintenance::upkeep::Upkeep;
 use crate::maintenance::{departed_groups, expired_sessions, splits};
+use crate::membership::caller::Role;
+use crate::membership::clones::check_original_is_gone;
 use crate::membership::identity::Identity;
 use crate::membership::issued::{self, CertificateOrder};
 use crate::membership::member::{self, NodeProfile};
-use crate::membership::pki::{Pki, Role};
+use crate::membership::pki::Pki;
 use crate::membership::renewal::{HostIssuer, Renewal, peer_tls_config};
 use crate::membership::{cluster, discovery, features, join, removal, supervisor};
 use crate::monitor::NodeMonitor;
@@ -111,6 +113,7 @@ impl Node {
     ) -> Result<Node, StoreError> {
         let opening = cfg.clone();
         let data = run_blocking(move || DataDir::open(&opening)).await?;
+        check_original_is_gone(&cfg, data.identity.node, &data.db, &data.pki).await?;
         let (db, bodies_dir) = (data.db.clone(), cfg.data_dir.join("bodies"));
         let options = SegmentOptions::for_disk(files::read_disk_size(&cfg.data_dir));
         let segments = run_blocking(move || Segments::open(db, &bodies_dir, options)).await?;
@@ -152,6 +155,7 @@ impl Node {
             peers: replication.peers,
             counters: replication.counters,
             leases: Mutex::default(),
+            registering: Default::default(),
             host_news: Default::default(),
             moved_nodes: Default::default(),
             is_removed: Default::default(),

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
-use crate::membership::pki::Caller;
+use crate::membership::caller::Caller;
 
 /// Limit of all requests together, in bytes.
 const MAX_BYTES: usize = 128 << 20;
@@ -67,7 +67,7 @@ impl RequestMemory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::pki::Role;
+    use crate::membership::caller::Role;
     use tidepool_proto::DomainId;
     use tokio::time::{Duration, timeout};
 

@@ -20,9 +20,9 @@ use tokio::time::timeout;
 
 use crate::api::{self, Api, ApiResponse, roles};
 use crate::context::NodeContext;
+use crate::membership::caller::{Caller, Role};
 use crate::membership::cluster;
 use crate::membership::expiry::{has_expired, wait_for_expiry};
-use crate::membership::pki::{Caller, Role};
 use crate::request_error::RequestError;
 use crate::request_memory::{RequestMemory, Reservation, Share};
 

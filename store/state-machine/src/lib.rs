@@ -11,7 +11,7 @@
 //! - `handlers`: one function for each command;
 //! - [`mending`], [`placement`], [`retention`], [`expiry`], [`supervisor`], [`ShardMap`]: pure
 //!   decisions;
-//! - [`failover`], `pace`, [`loads`], `host_choice`: the hosts of sandboxes, for the supervisor;
+//! - [`leases`], [`failover`], `pace`, [`loads`], `host_choice`: the hosts of sandboxes, for the supervisor;
 //! - [`Command`], [`DomainScope`], [`Reply`], [`Refusal`]: the vocabulary;
 //! - [`ClusterState`], [`Layout`], [`hosts`], `records`, [`keys`], `kv`: the stored rows.
 //!
@@ -62,6 +62,7 @@
 mod apply;
 mod balance;
 pub mod bugs;
+pub mod capacity;
 mod cluster;
 mod command;
 mod domain_scope;
@@ -73,6 +74,7 @@ pub mod hosts;
 pub mod keys;
 mod kv;
 mod layout;
+pub mod leases;
 pub mod loads;
 pub mod mending;
 mod pace;

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use tidepool_proto::hosts::{Assignment, Host, HostState, LeaveSandbox, RegisterHost};
 use tidepool_proto::{ErrorKind, HostId, SandboxId};
 use tidepool_store_state_machine::hosts::{load_assignment, load_host, load_list_number};
+use tidepool_store_state_machine::leases::{Fleet, Leases};
 use tidepool_store_state_machine::op::{AssignSandbox, Op, SetHostState};
-use tidepool_store_state_machine::supervisor::{Fleet, Leases, plan};
+use tidepool_store_state_machine::supervisor::plan;
 use tidepool_store_state_machine::{Command, GroupKind, apply};
 
 use crate::common::Memory;

@@ -12,8 +12,9 @@ use tidepool_proto::placement::{
     Demand, HostLoad, MoveCost, PlaceSandboxes, Placement, Resident, START_BYTES, choose_evictions,
 };
 use tidepool_proto::{HostId, HostRun, SandboxId, needs};
+use tidepool_store_state_machine::leases::{Fleet, Leases};
 use tidepool_store_state_machine::op::Op;
-use tidepool_store_state_machine::supervisor::{Fleet, Leases, plan};
+use tidepool_store_state_machine::supervisor::plan;
 
 const MIB: u64 = 1 << 20;
 

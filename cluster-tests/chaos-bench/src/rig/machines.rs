@@ -148,6 +148,14 @@ impl Machines {
         (self.auditor.insert(machine).name(), imitation)
     }
 
+    /// Starts the spot host's daemon again, as a host that takes no sandboxes.
+    pub(crate) fn close_spot_host(&mut self) {
+        let host = &mut self.auditor.as_mut().expect("a spot host runs").host;
+        host.stop();
+        host.add_flag("--no-sandboxes");
+        host.start();
+    }
+
     /// Starts a host with an empty store of its own and the domain key. Returns its socket.
     pub(crate) fn start_new_cluster(&mut self) -> PathBuf {
         let mut machine = self.prepare_machine(AUDITOR, Vec::new());

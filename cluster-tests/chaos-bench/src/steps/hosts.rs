@@ -7,7 +7,7 @@ use tidepool_proto::api::health::HealthState;
 
 use super::turns::save_memory;
 use crate::plan::model::Sandbox;
-use crate::plan::script::Fault;
+use crate::plan::script::{Fault, Version};
 use crate::rig::client::Failure;
 use crate::rig::machines::LAST_HOST;
 use crate::violation::{Checked, Kind};
@@ -53,7 +53,8 @@ fn wait_until_empty(world: &World, name: &str) -> Checked {
     })
 }
 
-/// Moves a sandbox to a new spot host, gives that host a notice, and then destroys its machine.
+/// Moves a sandbox to a new spot host, gives that host a notice or the option `--no-sandboxes`, and
+/// then destroys its machine.
 pub(super) fn visit_spot_host(world: &mut World, sandbox: &mut Sandbox) -> Checked {
     save_memory(world, sandbox)?;
     // The hosts of a separate store lack the rights to make a token.
@@ -67,7 +68,11 @@ pub(super) fn visit_spot_host(world: &mut World, sandbox: &mut Sandbox) -> Check
     world.ask_about(sandbox, |api| {
         api.ask(calls::move_sandbox(&sandbox.name, &request))
     })?;
-    imitation.set_notice(true);
+    if world.version >= Version::V0_7 && world.random.one_in(3) {
+        world.machines.lock().close_spot_host();
+    } else {
+        imitation.set_notice(true);
+    }
     world.client.retry(|entrance| {
         let shown = entrance.api.ask(calls::show_sandbox(&sandbox.name))?;
         let has_left = shown.host.is_some_and(|host| host != request.host);

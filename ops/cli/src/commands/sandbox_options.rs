@@ -68,8 +68,8 @@ pub(crate) struct SandboxOptions {
     #[arg(long, value_name = "SERVICE=URL", requires = "agent", value_parser = parse_model_url)]
     model_url: Vec<(String, String)>,
     /// Let the sandbox reach this model server, and end a turn at each step that goes there;
-    /// `@models` names the well-known providers; repeatable [default: with a network, the team's or
-    /// the host's setting]
+    /// `@models` names the well-known providers, and `none` no server; repeatable [default: with a
+    /// network, the team's or the host's setting]
     #[arg(long, value_name = "HOST[:PORT]")]
     model_at: Vec<String>,
     /// What to do after a failure, if no host can restore the sandbox's newest processes [default:
@@ -156,7 +156,8 @@ impl From<FallbackOption> for Fallback {
 impl SandboxOptions {
     /// Tells whether any option is about the network.
     pub(crate) fn chooses_network(&self) -> bool {
-        self.network.is_some() || self.opens_network() || !self.model_at.is_empty()
+        let names_server = self.model_at.iter().any(|server| server != "none");
+        self.network.is_some() || self.opens_network() || names_server
     }
 
     /// Refuses options that contradict each other, and warns about those that differ from Docker's.

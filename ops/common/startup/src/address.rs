@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::str::FromStr;
 
 /// The limit of DNS.
@@ -24,6 +24,8 @@ pub enum AddressError {
          give an IP address, or correct the name in /etc/hosts"
     )]
     OnlyLoopback { address: Address, found: SocketAddr },
+    #[error("this machine has no route to any store node")]
+    NoRoute,
 }
 
 /// A `HOST:PORT`. Parsing it asks no name server.
@@ -135,6 +137,33 @@ pub async fn resolve_all(addresses: &[Address]) -> Vec<SocketAddr> {
         resolved.extend(address.resolve().await.unwrap_or_default());
     }
     resolved.into_iter().collect()
+}
+
+/// Finds the address from which this machine reaches its store's nodes. No packet is sent.
+pub async fn find_own_address(nodes: &[Address]) -> Result<IpAddr, AddressError> {
+    let (mut sources, mut failure) = (Vec::new(), None);
+    for node in nodes {
+        match node.resolve().await {
+            Ok(addrs) => sources.extend(addrs.iter().filter_map(find_source)),
+            Err(e) => failure = Some(e),
+        }
+    }
+    // The machine's own name may lead to loopback, which serves only if all nodes are there.
+    match (sources.iter().find(|ip| !ip.is_loopback()), failure) {
+        (Some(ip), _) => Ok(*ip),
+        (None, Some(failure)) => Err(failure),
+        (None, None) => sources.first().copied().ok_or(AddressError::NoRoute),
+    }
+}
+
+fn find_source(target: &SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = match target {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(target).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! A key is the long name of an option. Its value joins the command line, unless a flag or a
 //! variable gives that option already. So the file needs no schema of its own.
 
+use std::any::TypeId;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
@@ -101,7 +102,9 @@ fn find_option<'a>(command: &'a Command, key: &str) -> Result<&'a Arg, String> {
 }
 
 fn list_values(option: &Arg, value: Value) -> Result<Vec<String>, String> {
+    let is_switch = option.get_value_parser().type_id() == TypeId::of::<bool>();
     let format_value = |value| match value {
+        Value::Boolean(is_on) if is_switch => Ok(is_on.to_string()),
         Value::String(text) => Ok(text),
         Value::Integer(number) => Ok(number.to_string()),
         other => Err(format!(

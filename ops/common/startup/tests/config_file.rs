@@ -23,6 +23,8 @@ struct Options {
     identity: Option<String>,
     #[arg(long)]
     check: bool,
+    #[arg(long, action = clap::ArgAction::Set, default_value_t = false)]
+    idle: bool,
 }
 
 /// Parses flags beside a file with this text. An error has `FILE` in place of the file's path.
@@ -43,6 +45,12 @@ fn file_overrides_defaults() {
     let options = parse("max-count = 2\nignore = ['-a', 'b c']", &[]).unwrap();
     assert_eq!(options.max_count, 2);
     assert_eq!(options.ignore, ["-a", "b c"]);
+}
+
+#[test]
+fn switch_takes_a_boolean() {
+    assert!(parse("idle = true", &[]).unwrap().idle);
+    assert!(!parse("idle = false", &[]).unwrap().idle);
 }
 
 #[test]

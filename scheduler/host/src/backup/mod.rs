@@ -164,7 +164,7 @@ impl Backups {
     async fn lock(&self, repository: &Repository) -> Result<WriteAccess<'_>> {
         let changing = self.changing.lock().await;
         let owner = match &self.host.membership {
-            Some(membership) => membership.id.to_string(),
+            Some(membership) => membership.id().to_string(),
             // A host that is alone has no id.
             None => {
                 let (name, state) = (self.host.config.choose_host_name(), self.host.state.root());

@@ -56,7 +56,9 @@ async fn list_active_hosts(host: &Host) -> Result<Vec<HostRecord>> {
     }
     let hosts = host.store.client.hosts().await?.into_iter();
     let active = hosts.filter(|other| HostState::of(other.state) == Some(HostState::Active));
-    Ok(active.collect())
+    Ok(Vec::from_iter(
+        active.filter(|other| !other.is_only_for_requests()),
+    ))
 }
 
 async fn start_or_describe_failure(

@@ -39,7 +39,7 @@ pub(super) async fn start_assigned(
     id: SandboxId,
     assignment: &Assignment,
 ) -> Result<()> {
-    let (client, me) = (&host.store.client, membership.id);
+    let (client, me) = (&host.store.client, membership.id());
     let Some(stored) = client.sandbox(id).await? else {
         return Ok(client.forget_sandbox(me, assignment).await?);
     };

@@ -287,7 +287,7 @@ impl Departure<'_> {
     async fn is_ours_again(&self) -> bool {
         let now = self.host.store.client.assignment(self.id).await;
         let now = now.ok().and_then(|info| info.assignment);
-        now.is_some_and(|now| now.holder == self.membership.id.0[..] && now.leaving.is_empty())
+        now.is_some_and(|now| now.holder == self.membership.id().0[..] && now.leaving.is_empty())
     }
 
     /// Keeps a sandbox that cannot move or was moved back: claims it, and notes the new version of
@@ -326,7 +326,7 @@ impl Departure<'_> {
     /// Tells the store that no copy runs here, then wakes the new holder. Retries while the store
     /// is unavailable; another error is only logged.
     async fn report_left(&self, reason: &str) {
-        let (client, me) = (&self.host.store.client, self.membership.id);
+        let (client, me) = (&self.host.store.client, self.membership.id());
         loop {
             // `true`: the sandbox stays `wanted`, so another host runs it.
             match client

@@ -65,13 +65,16 @@ fn choose_patience(time: Duration, memory_bytes: u64) -> Duration {
 }
 
 fn choose_last_call(time: Duration) -> Instant {
-    Instant::now() + (time - LAST_CALL.min(time / 2))
+    Instant::now() + choose_patience(time, 0)
 }
 
 /// Drains this host, or makes it active again, and tells the `cause` in an event.
 pub(crate) async fn change_own_state(host: &Host, state: HostState, cause: &str) -> Result<()> {
     let membership = host.require_membership()?;
-    host.store.client.change_host(membership.id, state).await?;
+    host.store
+        .client
+        .change_host(membership.id(), state)
+        .await?;
     membership.request_renewal();
     let name = host.config.choose_host_name();
     let message = format!("host {name} is now {}: {cause}", state.name());

@@ -66,7 +66,7 @@ impl Fleet<'_> {
                 sandboxes: (of_namesakes.get(&host.id[..]).copied())
                     .unwrap_or(sandboxes.iter().filter(is_there).count())
                     as u64,
-                is_this: host.id == self.membership.id.0[..],
+                is_this: host.id == self.membership.id().0[..],
                 name: host.name,
                 addr: host.addr,
                 kernel: profile.kernel,
@@ -169,7 +169,7 @@ impl Fleet<'_> {
 
     /// Tells a host that drains for a cloud's notice that an operator wants the drain too.
     async fn take_over_drain(&self, id: HostId) -> Result<()> {
-        if id == self.membership.id {
+        if id == self.membership.id() {
             return remove_marker(self.host);
         }
         let hosts = self.host.store.client.hosts().await?;
@@ -196,7 +196,7 @@ impl Fleet<'_> {
     /// Tells where a drain of a host would move its sandboxes, and which ones would stay.
     pub(crate) async fn plan_drain(&self, which: &str) -> Result<MovePlan> {
         let id = self.find_host(which).await?;
-        if id == self.membership.id {
+        if id == self.membership.id() {
             return plan_drain(self.host).await;
         }
         let addr = self.find_address(id).await?;
@@ -213,7 +213,7 @@ impl Fleet<'_> {
         let id = self.find_host(which).await?;
         self.take_over_drain(id).await?;
         self.operator.change_host(id, HostState::Draining).await?;
-        if id == self.membership.id {
+        if id == self.membership.id() {
             return leave_machine(self.host, request).await;
         }
         let addr = self.find_address(id).await?;
@@ -256,7 +256,15 @@ impl Fleet<'_> {
         reason: &str,
     ) -> Result<SandboxInfo> {
         let sandbox = self.host.sandboxes.find_or_learn(which).await?;
-        let target = self.find_host(to).await?;
+        let target = find_host_record(self.host, to).await?;
+        check_takes_sandboxes(&target)?;
+        let target = HostId(
+            target
+                .id
+                .as_ref()
+                .try_into()
+                .map_err(HostError::caused_by)?,
+        );
         let client = &self.host.store.client;
         let needs = &sandbox.record.needs;
         // `false`: take the sandbox even from a living holder.
@@ -288,6 +296,16 @@ impl Fleet<'_> {
             tokio::time::sleep(MOVE_POLL).await;
         }
     }
+}
+
+/// Refuses a host that a request names, if the host only answers requests.
+pub(super) fn check_takes_sandboxes(named: &HostRecord) -> Result<()> {
+    if named.is_only_for_requests() {
+        let name = &named.name;
+        let text = format!("host {name} has the setting no-sandboxes; name another host");
+        return Err(HostError::conflict(text));
+    }
+    Ok(())
 }
 
 /// Finds a host by its name, or by at least 4 leading digits of its id.

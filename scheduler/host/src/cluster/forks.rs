@@ -154,7 +154,7 @@ async fn list_other_hosts(host: &Host, needs: &[String]) -> Result<Vec<SocketAdd
     let list = host.store.client.hosts_with_loads().await?;
     let others = list.hosts.iter().filter(|other| {
         let is_failing = (list.loads.iter()).any(|load| load.host == other.id && load.is_failing);
-        other.id != membership.id.0[..]
+        other.id != membership.id().0[..]
             && other.takes_sandboxes()
             && other.meets(needs)
             && !is_failing

@@ -27,7 +27,7 @@ pub(crate) async fn claim_lone_sandboxes(host: &Host, membership: &Membership) -
     for (sandbox, mut local) in lone {
         let (name, needs) = (&sandbox.record.name, &sandbox.record.needs);
         let reason = "ran here before the host had a cluster";
-        let assigned = client.assign_with_needs(sandbox.id, needs, membership.id, reason, true);
+        let assigned = client.assign_with_needs(sandbox.id, needs, membership.id(), reason, true);
         match assigned.await {
             Ok(info) => {
                 local.assignment = info.assignment.unwrap_or_default().version;

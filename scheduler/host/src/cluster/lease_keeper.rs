@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tidepool_basics::tasks;
-use tidepool_proto::ErrorKind;
+use tidepool_proto::hosts::{LEASE, Lease};
 use tidepool_proto::placement::HostLoad;
+use tidepool_proto::{ErrorKind, RefusalReason};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use crate::cluster::reconciler::Reconciler;
@@ -110,10 +111,9 @@ impl LeaseKeeper {
 
     /// Registers this host, ends the copies that it may not run any more, and takes the lease.
     async fn register_host(&self) -> Result<()> {
-        let (client, membership) = (&self.host.store.client, &self.membership);
+        let membership = &self.membership;
         membership.forget_list_version();
-        let lease = client.register_host(membership.begin_run()).await;
-        let lease = lease.map_err(HostError::from);
+        let lease = self.register_own_id().await;
         membership.accept_list(lease.context("joining the hosts")?);
         let is_registering = &membership.lease.is_registering;
         is_registering.store(true, Ordering::Release);
@@ -126,6 +126,27 @@ impl LeaseKeeper {
             return Err(e);
         }
         self.renew_lease().await
+    }
+
+    /// Waits while another machine has a lease under this host's id. If that machine keeps renewing
+    /// its lease, this host is a clone, and takes a new id.
+    async fn register_own_id(&self) -> Result<Lease> {
+        let (client, mut refusals) = (&self.host.store.client, 0);
+        loop {
+            let refusal = match client.register_host(self.membership.begin_run()).await {
+                Err(e) if e.kind() == ErrorKind::Fenced => e,
+                registered => return Ok(registered?),
+            };
+            let is_taken = refusal.reason() == Some(RefusalReason::IdTaken);
+            refusals = if is_taken { refusals + 1 } else { 0 };
+            if RENEWAL_INTERVAL * refusals > LEASE + 2 * RENEWAL_INTERVAL {
+                let id = self.membership.take_new_id()?;
+                tracing::warn!(%id, %refusal, "this host is a clone, and has taken a new id");
+                refusals = 0;
+            } else {
+                tokio::time::sleep(RENEWAL_INTERVAL).await;
+            }
+        }
     }
 
     /// Ends sandboxes that lie here but were given to others. Goes on after an error.
@@ -148,7 +169,7 @@ impl LeaseKeeper {
     /// Renews the lease, and learns new assignments.
     async fn renew_lease(&self) -> Result<()> {
         let (client, membership) = (self.host.store.client.clone(), &self.membership);
-        let (id, run) = (membership.id, membership.run_id());
+        let (id, run) = (membership.id(), membership.run_id());
         let (sent_at, seen) = (lease::now(), membership.list_version());
         let load = Some(HostLoad {
             is_late: (self.last_late.lock()).is_some_and(|at| at.elapsed() < LATENESS_MEMORY),

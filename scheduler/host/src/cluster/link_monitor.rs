@@ -39,7 +39,7 @@ pub(crate) async fn monitor_links(host: Arc<Host>, membership: Arc<Membership>) 
         tokio::time::sleep(PAUSE).await;
         if round.is_multiple_of(ROUNDS_PER_PROBE) {
             if unprobed.is_empty() {
-                unprobed = list_peers(&host, membership.id).await.unwrap_or_default();
+                unprobed = list_peers(&host, membership.id()).await.unwrap_or_default();
                 unprobed.shuffle(&mut rand::rng());
             }
             if let Some(peer) = unprobed.pop() {
@@ -51,7 +51,7 @@ pub(crate) async fn monitor_links(host: Arc<Host>, membership: Arc<Membership>) 
             continue;
         }
         // Without the store, a broken link cannot be told from a lost host.
-        let all = list_peers(&host, membership.id).await.unwrap_or_default();
+        let all = list_peers(&host, membership.id()).await.unwrap_or_default();
         let (suspects, others): (Vec<_>, Vec<_>) =
             (all.into_iter()).partition(|peer| suspects.contains(&peer.addr));
         let probes = suspects

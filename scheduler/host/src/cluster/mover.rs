@@ -162,7 +162,7 @@ pub(super) async fn offer_running(host: &Host, membership: &Membership) -> Resul
         if !runs {
             continue;
         }
-        let is_ours = |a: &Assignment| a.holder == membership.id.0[..] && a.leaving.is_empty();
+        let is_ours = |a: &Assignment| a.holder == membership.id().0[..] && a.leaving.is_empty();
         let assignment = membership.load_assignment(&host.store.client, &sandbox);
         let Some(assignment) = assignment.await?.filter(is_ours) else {
             continue;

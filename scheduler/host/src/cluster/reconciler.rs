@@ -70,7 +70,7 @@ impl Reconciler {
         let mut steps = membership.select_assignments(|id, assignment| {
             let known = self.host.sandboxes.get(id);
             let runs_here = known.is_some_and(|s| s.noted_state() != SandboxState::Dead);
-            choose_step(membership.id, assignment, runs_here)
+            choose_step(membership.id(), assignment, runs_here)
         });
         steps.retain(|(id, assignment, _)| {
             !membership.is_busy(*id) && !self.waits_for_memory(*id, assignment)

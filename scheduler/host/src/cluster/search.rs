@@ -13,7 +13,7 @@ use tidepool_proto::manifest::Manifest;
 use tidepool_proto::placement::{Demand, Placement};
 use tidepool_proto::{CheckpointId, ErrorKind, ErrorReason, RefusalReason};
 
-use crate::cluster::fleet::find_host_record;
+use crate::cluster::fleet::{check_takes_sandboxes, find_host_record};
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::fork::describe_fork;
@@ -216,6 +216,12 @@ impl<'a> Search<'a> {
         };
         let (reason, elapsed) = (error.reason, self.began.elapsed());
         let lacks_room = reason == Some(ErrorReason::NoRoom);
+        if lacks_room && matches!(self.way, Way::Here) && self.host.config.no_sandboxes {
+            return Err(HostError::conflict(
+                "this host has the setting no-sandboxes, and the request can run only on the host \
+                 that is asked; ask or name another host",
+            ));
+        }
         let may_pass = self.target.is_some() || self.host.start_trials.is_failing();
         let is_passing = may_pass && error.kind == ErrorKind::Unavailable;
         if reason == Some(ErrorReason::Starting) {
@@ -232,6 +238,10 @@ impl<'a> Search<'a> {
         } else if lacks_room && elapsed < self.patience {
             report.progress("waiting for memory", 0, None);
             self.join_line().note_refusal();
+            if let (Some(refused), Way::Advised(demand)) = (&self.host.room.refused_work, &self.way)
+            {
+                refused.forget_refusal(demand.ticket);
+            }
             tokio::time::sleep(ROOM_POLL).await;
             if let Way::Advised(demand) = &mut self.way {
                 demand.excluded.clear();
@@ -305,6 +315,7 @@ async fn find_named(host: &Host, name: &str) -> Result<Way> {
         let text = format!("host {} is {state} and takes no sandboxes", named.name);
         return Err(HostError::conflict(text));
     }
+    check_takes_sandboxes(&named)?;
     if named.id == host.encode_id() {
         return Ok(Way::Here);
     }

@@ -21,7 +21,7 @@ const REFUSED_RETRY: Duration = Duration::from_secs(10);
 pub(crate) async fn watch_assignments(host: Arc<Host>, membership: Arc<Membership>) {
     let (client, mut seen) = (&host.store.client, membership.list_version());
     loop {
-        let news = match client.watch_assignments(membership.id, seen).await {
+        let news = match client.watch_assignments(membership.id(), seen).await {
             Ok(news) => news,
             Err(e) => {
                 tracing::debug!(error = %e, "cannot watch the assignments");

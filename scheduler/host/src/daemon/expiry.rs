@@ -173,7 +173,7 @@ impl Watcher {
         hosts.retain(|host| HostState::of(host.state).is_some_and(HostState::has_lease));
         let comes_first = hosts
             .iter()
-            .all(|other| other.id[..] >= membership.id.0[..] || !other.meets(&need));
+            .all(|other| other.id[..] >= membership.id().0[..] || !other.meets(&need));
         Ok(comes_first && membership.has_lease())
     }
 

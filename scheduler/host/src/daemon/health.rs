@@ -11,7 +11,8 @@ use prometheus_client::registry::Registry;
 use tidepool_basics::tasks;
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::api::health::{
-    Condition, ConditionKind, FleetHealth, Health, HealthState, HostReport, condense_conditions,
+    Condition, ConditionKind, FleetCapacity, FleetHealth, Health, HealthState, HostReport,
+    condense_conditions,
 };
 use tidepool_proto::api::store::UpkeepStatus;
 use tidepool_proto::features::describe_release;
@@ -45,6 +46,7 @@ pub(super) struct Check {
     /// Only a check that asked all nodes itself has it.
     pub(super) upkeep: Option<UpkeepStatus>,
     hosts: BTreeMap<String, u64>,
+    capacity: Option<FleetCapacity>,
     is_draining: bool,
     has_store: bool,
     has_surveyed: bool,
@@ -67,7 +69,7 @@ pub(crate) struct HealthMonitor {
 /// Returns the id of a member. A host that is alone gets one that outlasts its restarts.
 pub(super) fn choose_host_id(host: &Host) -> HostId {
     if let Some(membership) = &host.membership {
-        return membership.id;
+        return membership.id();
     }
     let (name, state) = (host.config.choose_host_name(), host.state.root().display());
     let hash = blake3::hash(format!("{name} {state}").as_bytes());
@@ -130,6 +132,9 @@ impl HealthMonitor {
             conditions: condense_conditions(self.own.list(&name)),
             release: describe_release(),
             private_ranges: Vec::from_iter(host.config.private_range.iter().map(|r| r.to_string())),
+            refused_tickets: (host.room.refused_work.iter())
+                .flat_map(|refused| refused.list_tickets(Instant::now()))
+                .collect(),
             name,
         };
         let early_survey = async {
@@ -180,6 +185,7 @@ impl HealthMonitor {
             has_surveyed: survey.is_some(),
             upkeep: survey.and_then(|survey| survey.upkeep),
             hosts: fleet.hosts,
+            capacity: fleet.capacity.filter(|_| host.membership.is_some()),
             is_draining: fleet.is_draining,
             has_store,
             ended: Instant::now(),
@@ -261,6 +267,9 @@ impl HealthMonitor {
         let states = [HostState::Active, HostState::Draining, HostState::Lost].map(HostState::name);
         let hosts = states.map(|state| (state, check.hosts.get(state).copied().unwrap_or(0)));
         add_gauges(r, ("hosts", "state"), "Hosts of this host's domain", &hosts);
+        if let Some(capacity) = check.capacity {
+            add_capacity(r, capacity);
+        }
         let local = list_local_sandboxes(host);
         let count = |state| local.iter().filter(|s| s.state == state).count() as u64;
         let sandboxes = [
@@ -303,7 +312,11 @@ impl HealthMonitor {
             r,
             "sandbox_memory_free_bytes",
             help,
-            if is_ready { free } else { 0 },
+            if is_ready && !host.config.no_sandboxes {
+                free
+            } else {
+                0
+            },
         );
         if let Ok(bytes) = host.disks.space.read_all_free_bytes() {
             add_gauge(
@@ -322,4 +335,13 @@ impl HealthMonitor {
         add_counter(r, "dropped_events", help, queue.count_dropped());
         METRICS.encode(&registry)
     }
+}
+
+fn add_capacity(r: &mut Registry, capacity: FleetCapacity) {
+    let help = "Memory for sandboxes on all hosts of this domain that take sandboxes";
+    add_gauge(r, "fleet_memory_bytes", help, capacity.memory_bytes);
+    let help = "Memory of these hosts that no sandbox uses";
+    add_gauge(r, "fleet_memory_free_bytes", help, capacity.free_bytes);
+    let help = "Sandboxes and creations of this domain that need a host with room";
+    add_gauge(r, "fleet_waiting_sandboxes", help, capacity.waiting);
 }

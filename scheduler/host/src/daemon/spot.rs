@@ -1,9 +1,10 @@
-//! Completes the options of a spot host from its token. `startup.rs` calls this first.
+//! Completes the options of a host from its spot token and from its route to the store.
+//! `startup.rs` calls this first.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 
 use tidepool_proto::ErrorKind;
-use tidepool_startup::address::{Address, resolve_any};
+use tidepool_startup::address::{Address, find_own_address};
 use tidepool_store_client::operator::health::format_time;
 
 use super::waiting::wait_for;
@@ -53,26 +54,31 @@ pub(super) async fn complete_config(config: &mut Config, token: Option<&SpotToke
         config.store.clone_from(&token.store);
     }
     if config.spot.is_some() && config.listen.is_none() {
-        let own = wait_for("a route to the store", || find_own_address(&config.store)).await?;
+        let own = wait_for_own_address(&config.store).await?;
         config.listen = Some(SocketAddr::new(own, DEFAULT_PORT));
     }
     Ok(())
 }
 
-/// Asks the kernel from which address it would reach the store. No packet is sent.
-async fn find_own_address(store: &[Address]) -> Result<IpAddr> {
-    let unavailable = |why: String| HostError::new(ErrorKind::Unavailable, why);
-    let nodes = resolve_any(store).await;
-    let nodes = nodes.map_err(|e| unavailable(e.to_string()))?;
-    let find_source = |node: &SocketAddr| {
-        let any: IpAddr = match node {
-            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
-        let socket = UdpSocket::bind((any, 0)).ok()?;
-        socket.connect(node).ok()?;
-        Some(socket.local_addr().ok()?.ip())
+/// Returns the address that this host announces while it listens on `bound`.
+pub(super) async fn choose_announced(config: &Config, mut bound: SocketAddr) -> Result<SocketAddr> {
+    let is_open = bound.ip().is_unspecified();
+    if is_open && !config.store.is_empty() {
+        let own = wait_for_own_address(&config.store).await?;
+        if bound.is_ipv6() || own.is_ipv4() {
+            bound.set_ip(own);
+        }
+    }
+    if is_open && (bound.ip().is_unspecified() || bound.ip().is_loopback()) {
+        tracing::warn!(%bound, "other machines cannot reach this host; give --listen its address");
+    }
+    Ok(bound)
+}
+
+async fn wait_for_own_address(store: &[Address]) -> Result<IpAddr> {
+    let find = || async {
+        let found = find_own_address(store).await;
+        found.map_err(|e| HostError::new(ErrorKind::Unavailable, e.to_string()))
     };
-    let source = nodes.iter().find_map(find_source);
-    source.ok_or_else(|| unavailable("this machine has no route to any node".into()))
+    wait_for("a route to the store", find).await
 }

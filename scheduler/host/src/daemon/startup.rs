@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use axum::serve::Listener;
 use tidepool_basics::tasks;
+use tidepool_egress::{check_model_servers, list_named_servers};
 use tidepool_outbound::Outbound;
 use tidepool_proto::manifest::Compat;
 use tidepool_proto::{DomainId, DomainKey};
@@ -21,7 +21,7 @@ use super::health::{HealthMonitor, choose_host_id};
 use super::images::resume_images;
 use super::imported_key::adopt_imported_key;
 use super::own_conditions::OwnConditions;
-use super::spot::{complete_config, read_spot_token};
+use super::spot::{choose_announced, complete_config, read_spot_token};
 use super::store_connection::StoreConnection;
 use super::succession::Succession;
 use super::upgrade::upgrade_state;
@@ -110,6 +110,8 @@ pub(super) async fn start_daemon_on(
         .domain
         .parse()
         .map_err(|e| HostError::invalid(format!("--domain: {e}")))?;
+    let servers = check_model_servers(list_named_servers(&config.models.model_at));
+    servers.map_err(|e| HostError::invalid(format!("--model-at: {e}")))?;
     let spot_token = read_spot_token(&config)?;
     complete_config(&mut config, spot_token.as_ref()).await?;
     let outbound = prepare_outbound(&config)?;
@@ -122,10 +124,16 @@ pub(super) async fn start_daemon_on(
     let state = StateDir::open(&config.state_dir, config.image_gib, &config.dump_dir)?;
     let mut warnings: Vec<String> = state.note.iter().cloned().collect();
     let listener = config.listen.map(membership::listen).transpose()?;
+    let bound = listener.as_ref().map(std::net::TcpListener::local_addr);
+    let bound = bound.transpose().context("reading the API's address")?;
     let succession = Succession::begin(state.root(), cgroup_parent(&state), listener.is_some())?;
     let opened = StoreConnection::open(&config, &domain, &state, listener.as_ref(), spot_token);
     let (store, key) = opened.await?;
-    succession.announce_start(state.root(), &store.client);
+    let addr = match bound {
+        Some(bound) => Some(choose_announced(&config, bound).await?),
+        None => None,
+    };
+    succession.announce_start(state.root(), &store.client, addr);
 
     let key = adopt_imported_key(&state, &store.client, &domain, key, &mut warnings).await?;
 
@@ -142,8 +150,7 @@ pub(super) async fn start_daemon_on(
         None => None,
     };
     let mut membership = None;
-    if let Some(listener) = &listener {
-        let addr = listener.local_addr().context("reading the API's address")?;
+    if let Some(addr) = addr {
         let guard = succession.guard.clone();
         let opened = open_membership(&context, addr, store.certificate.clone(), guard)?;
         context.lease = Some(opened.lease.clone());
@@ -293,7 +300,11 @@ impl Foundation {
             futile_wait: Default::default(),
             refuses_large_turns: Default::default(),
             lease: None,
-            room: Room::start(&cgroup_parent(&self.state), self.limits.usable_memory_bytes)?,
+            room: Room::start(
+                &cgroup_parent(&self.state),
+                self.limits.usable_memory_bytes,
+                self.config.no_sandboxes,
+            )?,
             engine: self.store.engine.clone(),
             store: self.store,
             limits: self.limits,

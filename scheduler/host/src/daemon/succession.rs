@@ -2,20 +2,22 @@
 //! and `startup.rs` call these steps in their order here.
 
 use std::fs::File;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tidepool_basics::tasks;
-use tidepool_proto::hosts::{Host as HostRecord, HostState};
+use tidepool_proto::hosts::{Host as HostRecord, HostProfile, HostState};
+use tidepool_proto::needs::OWN_ID;
 use tidepool_proto::{HostId, HostRun};
 use tidepool_store_client::Client;
 
 use crate::cluster::lease_keeper::RENEWAL_INTERVAL;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::membership::identity::{load_id, name_machine};
 use crate::membership::lease_guard::LeaseGuard;
-use crate::membership::load_id;
 use crate::state::boot::is_service_restarting;
 use crate::state::pod::is_in_pod;
 
@@ -67,12 +69,22 @@ impl Succession {
     }
 
     /// Keeps the store from declaring this host lost until it registers. That thaws nothing.
-    pub(super) fn announce_start(&self, dir: &Path, client: &Client) {
+    pub(super) fn announce_start(&self, dir: &Path, client: &Client, addr: Option<SocketAddr>) {
         // A daemon whose starts keep failing must not keep its sandboxes from other hosts.
-        if let Some(id) = self.member
+        if let Some((id, addr)) = self.member.zip(addr)
             && File::create_new(dir.join(STARTING_FILE)).is_ok()
         {
-            let renewals = renew_earlier_run(client.clone(), id);
+            let coming = HostRecord {
+                id: id.0.to_vec().into(),
+                run: name_machine(dir).to_vec().into(),
+                addr: addr.to_string(),
+                profile: Some(HostProfile {
+                    features: vec![OWN_ID.into()],
+                    ..HostProfile::default()
+                }),
+                ..HostRecord::default()
+            };
+            let renewals = renew_earlier_run(client.clone(), id, coming);
             tasks::spawn(tokio::time::timeout(START_TIME, renewals));
         }
     }
@@ -96,9 +108,11 @@ impl Succession {
 }
 
 /// Renews the lease of the host's last run, until the store refuses because there is a new one.
-async fn renew_earlier_run(client: Client, id: HostId) -> Option<()> {
+async fn renew_earlier_run(client: Client, id: HostId, coming: HostRecord) -> Option<()> {
     let hosts = client.hosts().await.ok()?;
-    let own = hosts.into_iter().find(|host| host.id == id.0[..])?;
+    let own = hosts.into_iter().find(|host| host.id == coming.id);
+    // A clone would keep up the very lease whose end it has to await.
+    let own = own.filter(|own| !coming.is_rival_of(own))?;
     let (run, mut seen) = (HostRun(own.run.as_ref().try_into().ok()?), 0);
     loop {
         seen = client.renew_lease(id, run, seen).await.ok()?.list;

@@ -2,7 +2,9 @@
 //! the start of the egress proxy call this. See `docs/design/109-model-servers.md`.
 
 use tidepool_e2b::is_gateway_record;
-use tidepool_egress::{ModelServers, Reach, check_model_servers, names_private_address};
+use tidepool_egress::{
+    ModelServers, Reach, check_model_servers, list_named_servers, names_private_address,
+};
 use tidepool_proto::api::teams::TeamSettings;
 use tidepool_proto::teams::find_team;
 use tidepool_proto::{ErrorKind, needs};
@@ -22,7 +24,7 @@ pub(crate) struct ModelGrants<'a> {
 
 impl<'a> ModelGrants<'a> {
     pub(crate) fn new(host: &'a HostContext, team: Option<&'a TeamSettings>) -> Self {
-        let of_host = &host.config.models.model_at;
+        let of_host = list_named_servers(&host.config.models.model_at);
         Self { of_host, team }
     }
 
@@ -71,7 +73,7 @@ impl<'a> ModelGrants<'a> {
     /// Gives a new sandbox or fork the present default, unless it names servers or has no network.
     pub(crate) fn complete_record(self, record: &mut SandboxRecord) {
         let is_named = !record.model_at.is_empty() && !record.has_default_models;
-        if !is_named && record.spec.network != Network::None {
+        if !is_named && !record.refuses_default_models && record.spec.network != Network::None {
             record.model_at = self.list_default().to_vec();
             record.has_default_models = !record.model_at.is_empty();
         }

@@ -61,7 +61,7 @@ pub(crate) async fn count_on_namesakes(
     for one in Vec::from_iter(present.clone().filter(has_namesake)) {
         let has_lease = HostState::of(one.state).is_some_and(HostState::has_lease);
         let mut held = match &host.membership {
-            Some(own) if one.id == own.id.0[..] => list_living_here(host, &all).await.ok(),
+            Some(own) if one.id == own.id().0[..] => list_living_here(host, &all).await.ok(),
             Some(own) if has_lease => ask_host(&own.peers, one, &all).await,
             _ => None,
         }
@@ -165,7 +165,7 @@ async fn ask_other_hosts(host: &Host, range: &SandboxRange) -> Result<Vec<Sandbo
     };
     let mut others = host.store.client.hosts().await?;
     others.retain(|host| {
-        host.id != membership.id.0[..] && HostState::of(host.state).is_some_and(|s| s.has_lease())
+        host.id != membership.id().0[..] && HostState::of(host.state).is_some_and(|s| s.has_lease())
     });
     let lists = (others.iter()).map(|other| ask_host(&membership.peers, other, range));
     let lists = futures::future::join_all(lists).await;

@@ -139,7 +139,7 @@ impl Locator<'_> {
         let runs_here = !is_interrupted && sandbox.state() != SandboxState::Dead;
         match info.assignment.filter(|a| a.wanted) {
             // A move waits while the sandbox works here.
-            Some(a) if runs_here && a.leaving == membership.id.0[..] => error,
+            Some(a) if runs_here && a.leaving == membership.id().0[..] => error,
             Some(a) if a.version != sandbox.assignment() => error.because(ErrorReason::Moved),
             // An evicted sandbox goes on, here or elsewhere.
             Some(_) if is_interrupted && membership.moves.find_eviction(sandbox.id).is_some() => {
@@ -189,7 +189,7 @@ impl Locator<'_> {
         } else if at.is_empty() {
             return self.describe_unassigned(&assignment).await.map(Some);
         }
-        if *at == membership.id.0[..] {
+        if *at == membership.id().0[..] {
             membership.awaited.lock().insert(id);
             if membership.find_assignment(id).as_ref() != Some(&assignment) {
                 // The list with this assignment has not come yet.
@@ -327,6 +327,7 @@ fn is_any_untried(hosts: &[HostRecord], assignment: &Assignment) -> bool {
     hosts.iter().any(|host| {
         host.id != assignment.holder
             && HostState::of(host.state) == Some(HostState::Active)
+            && !host.is_only_for_requests()
             && assignment.fits(host, origin)
             && !assignment.refusals().any(|id| id == host.id)
     })
@@ -357,5 +358,9 @@ mod tests {
         assert!(!is_any_untried(&hosts, &assignment));
         assignment.holder.clear();
         assert!(is_any_untried(&hosts, &assignment));
+        let mut hosts = hosts;
+        let profile = hosts[0].profile.get_or_insert_default();
+        profile.features = vec![tidepool_proto::needs::NO_SANDBOXES.into()];
+        assert!(!is_any_untried(&hosts, &assignment));
     }
 }

@@ -132,7 +132,7 @@ impl Host {
 
     /// Returns this host's id as messages have it. It is empty for a host that is alone.
     pub(crate) fn encode_id(&self) -> Bytes {
-        let id = self.membership.as_ref().map(|m| m.id.0.to_vec());
+        let id = self.membership.as_ref().map(|m| m.id().0.to_vec());
         id.unwrap_or_default().into()
     }
 
@@ -142,7 +142,7 @@ impl Host {
         demands: &[Demand],
         is_dry_run: bool,
     ) -> Result<Vec<Placement>> {
-        let (client, me) = (&self.store.client, self.require_membership()?.id);
+        let (client, me) = (&self.store.client, self.require_membership()?.id());
         let mut placements = Vec::new();
         for batch in demands.chunks(MAX_DEMANDS) {
             placements.extend(client.place_sandboxes(me, batch, is_dry_run).await?);

@@ -40,13 +40,13 @@ impl Claims {
         }
         let assigned = self
             .client
-            .assign_with_needs(sandbox, needs, membership.id, reason, true)
+            .assign_with_needs(sandbox, needs, membership.id(), reason, true)
             .await?;
         let assignment = assigned.assignment.unwrap_or_default();
         if assignment.version == 1 && assignment.needs != needs {
             // Such a store would offer the sandbox to every host.
             self.client
-                .forget_sandbox(membership.id, &assignment)
+                .forget_sandbox(membership.id(), &assignment)
                 .await?;
             let text = "a store node of an older release ignores needs; upgrade all nodes first";
             return Err(HostError::conflict(text));
@@ -95,6 +95,6 @@ impl Claims {
             return Ok(None);
         };
         let info = self.client.assignment(sandbox).await?;
-        Ok(info.assignment.map(|found| (membership.id, found)))
+        Ok(info.assignment.map(|found| (membership.id(), found)))
     }
 }

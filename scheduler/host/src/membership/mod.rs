@@ -7,6 +7,7 @@
 pub mod admitted;
 pub(crate) mod certificate;
 pub(crate) mod claims;
+pub(crate) mod identity;
 pub(crate) mod invitation;
 pub(crate) mod last_call;
 pub mod lease_guard;
@@ -21,19 +22,20 @@ pub mod tls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tidepool_proto::hosts::{Assignment, Host as HostRecord, HostProfile, Lease};
+use tidepool_proto::hosts::{Assignment, Host as HostRecord, HostProfile, Lease, MACHINE_BYTES};
 use tidepool_proto::manifest::Compat;
 use tidepool_proto::{HostId, HostRun, SandboxId};
 use tidepool_store_client::Client;
 use tokio::sync::{Notify, Semaphore};
 
-use crate::error::{Context, HostError, Result};
+use crate::error::{Context, Result};
 use crate::membership::certificate::HostCertificate;
+use crate::membership::identity::{create_id, load_id, name_machine};
 use crate::membership::invitation::OpenInvitations;
 use crate::membership::last_call::LastCall;
 use crate::membership::lease_guard::LeaseGuard;
@@ -42,15 +44,14 @@ use crate::membership::peers::Peers;
 use crate::membership::pollers::Pollers;
 use crate::sandbox::Sandbox;
 use crate::state::lease::HostLease;
-use crate::state::synced_file::write_synced;
 
-const ID_FILE: &str = "host.id";
 /// Sandboxes whose files are fetched at the same time, before they move here.
 const MAX_PREFETCHES: usize = 4;
 
 /// The state that a host has as a member of a cluster.
 pub(crate) struct Membership {
-    pub(crate) id: HostId,
+    /// The state directory.
+    dir: PathBuf,
     /// The address of its API.
     pub(crate) addr: SocketAddr,
     /// This host's record in the store. Its `run` is an id that changes with each registration.
@@ -112,7 +113,7 @@ impl Membership {
             ..HostRecord::default()
         };
         Ok(Self {
-            id,
+            dir: dir.to_owned(),
             record: Mutex::new(record),
             lease: guard.lease.clone(),
             guard,
@@ -132,9 +133,22 @@ impl Membership {
         })
     }
 
+    pub(crate) fn id(&self) -> HostId {
+        let id = self.record.lock().id.as_ref().try_into();
+        HostId(id.unwrap_or_default())
+    }
+
+    /// Makes this host another one, which has no sandboxes.
+    pub(crate) fn take_new_id(&self) -> Result<HostId> {
+        let id = create_id(&self.dir)?;
+        self.record.lock().id = id.0.to_vec().into();
+        Ok(id)
+    }
+
     /// Chooses a new run id, which names one registration of this host. Returns the host's record.
     pub(crate) fn begin_run(&self) -> HostRecord {
-        let run = HostRun(rand::random());
+        let mut run = HostRun(rand::random());
+        run.0[..MACHINE_BYTES].copy_from_slice(&name_machine(&self.dir));
         let mut record = self.record.lock();
         record.run = run.0.to_vec().into();
         record.clone()
@@ -184,7 +198,8 @@ impl Membership {
 
     /// Keeps a new list of assignments. If its version is known here, the store left the list out.
     pub(crate) fn accept_list(&self, lease: Lease) {
-        self.moves.set_draining(lease.is_draining);
+        let is_only_for_requests = self.record.lock().is_only_for_requests();
+        (self.moves).set_draining(lease.is_draining || is_only_for_requests);
         let mut known = self.assignments.lock();
         if known.version == lease.list {
             return;
@@ -246,8 +261,8 @@ impl Membership {
         list.by_sandbox.get(&sandbox.id).is_some_and(|assignment| {
             let own = sandbox.assignment();
             // A leaving host may still run its copy: the new holder waits until it has left.
-            assignment.leaving == self.id.0[..]
-                || assignment.holder == self.id.0[..] && assignment.version == own
+            assignment.leaving == self.id().0[..]
+                || assignment.holder == self.id().0[..] && assignment.version == own
         })
     }
 
@@ -278,28 +293,8 @@ impl Drop for Work<'_> {
     }
 }
 
-/// Reads the id of the host whose state lies in `dir`. Returns `None` if it never was a member.
-pub(crate) fn load_id(dir: &Path) -> Result<Option<HostId>> {
-    let path = dir.join(ID_FILE);
-    match std::fs::read_to_string(&path) {
-        Ok(text) => (text.trim().parse().map(Some))
-            .map_err(|e| HostError::invalid(format!("{} is damaged: {e}", path.display()))),
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(e).context(format!("reading {}", path.display())),
-    }
-}
-
-fn create_id(dir: &Path) -> Result<HostId> {
-    let id = HostId(rand::random());
-    write_synced(&dir.join(ID_FILE), id.to_string().as_bytes(), 0o600)?;
-    Ok(id)
-}
-
 /// Binds the address at which other hosts reach this one.
 pub(crate) fn listen(addr: SocketAddr) -> Result<TcpListener> {
-    if addr.ip().is_unspecified() {
-        tracing::warn!(%addr, "other machines cannot reach this host; give --listen its address");
-    }
     let listener = TcpListener::bind(addr).context(format!("listening on {addr}"))?;
     listener
         .set_nonblocking(true)

@@ -12,7 +12,8 @@ use crate::error::{HostError, Result};
 const AWS_TIME: Duration = Duration::from_secs(120);
 /// A scale-in names no time, and its lifecycle hook waits at least so long.
 const AWS_SCALE_IN_TIME: Duration = Duration::from_secs(30);
-const GCP_TIME: Duration = Duration::from_secs(30);
+/// The longer of two settings. With the other, the shutdown begins at once and saves the sandboxes.
+const GCP_TIME: Duration = Duration::from_secs(120);
 const AZURE_EVICTION_TIME: Duration = Duration::from_secs(30);
 /// A scale set that deletes a machine announces that at least so long ahead.
 const AZURE_DELETION_TIME: Duration = Duration::from_secs(300);

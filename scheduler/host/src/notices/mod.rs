@@ -2,11 +2,12 @@
 //! token ends. `daemon/startup.rs` starts the watch. See `docs/design/107-spot-hosts.md`.
 
 mod documents;
+mod inherited_drain;
 mod metadata;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tidepool_basics::tasks;
@@ -38,6 +39,11 @@ fn find_token_notice(token: &Validity, now_ms: u64) -> Option<Duration> {
     let left_ms = token.expires_ms.saturating_sub(now_ms);
     let life_ms = token.expires_ms.saturating_sub(token.issued_ms);
     (left_ms <= TOKEN_NOTICE_MS.min(life_ms / 2)).then(|| Duration::from_millis(left_ms))
+}
+
+/// A notice that comes during another one counts if its end is clearly earlier.
+fn is_new_notice(end: Instant, known_end: Option<Instant>) -> bool {
+    known_end.is_none_or(|known| end + 3 * INTERVAL < known)
 }
 
 /// Without the marker, a drain of this host is an operator's, and outlasts any notice.
@@ -77,6 +83,9 @@ impl NoticeWatch {
             failures: Mutex::default(),
         });
         tasks::spawn(watch.clone().run(service));
+        if !host.config.no_sandboxes {
+            tasks::spawn(inherited_drain::run(host.clone()));
+        }
         Ok(Some(watch))
     }
 
@@ -103,7 +112,7 @@ impl NoticeWatch {
     async fn follow_notice(
         &self,
         service: &mut MetadataService,
-        evacuation: &mut Option<AbortOnDropHandle<()>>,
+        evacuation: &mut Option<(Instant, AbortOnDropHandle<()>)>,
     ) -> Result<()> {
         let marked_boot = std::fs::read_to_string(&self.marker).ok();
         if marked_boot.is_some_and(|boot| boot != read_boot_id().unwrap_or_default()) {
@@ -116,12 +125,17 @@ impl NoticeWatch {
                 notice = Ok(Some(left));
                 "its token ends"
             }
+            (Some(left), Ok(Some(time))) if left < *time => {
+                notice = Ok(Some(left));
+                "its token ends"
+            }
             _ => "its cloud takes the machine away",
         };
+        let (known_end, now) = (evacuation.as_ref().map(|(end, _)| *end), Instant::now());
         match &notice {
-            Ok(Some(time)) if evacuation.is_none() => {
+            Ok(Some(time)) if is_new_notice(now + *time, known_end) => {
                 tracing::warn!(seconds = time.as_secs(), cause, "this host has to leave");
-                *evacuation = Some(self.evacuate(*time));
+                *evacuation = Some((now + *time, self.evacuate(*time)));
             }
             Ok(None) => *evacuation = None,
             // A service that fails has withdrawn no notice.
@@ -152,7 +166,7 @@ impl NoticeWatch {
         }
         // This host learns of a drain only with its next lease.
         let hosts = self.host.store.client.hosts().await?;
-        let own = hosts.iter().find(|host| host.id == membership.id.0[..]);
+        let own = hosts.iter().find(|host| host.id == membership.id().0[..]);
         if own.is_some_and(|own| own.state == HostState::Draining.code()) {
             membership.request_renewal();
             return Ok(());
@@ -173,6 +187,15 @@ impl NoticeWatch {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_shorter_notice_replaces_another() {
+        let now = Instant::now();
+        let at = |seconds| now + Duration::from_secs(seconds);
+        let judged = [30, 899, 1000].map(|end| is_new_notice(at(end), Some(at(900))));
+        assert_eq!(judged, [true, false, false]);
+        assert!(is_new_notice(at(900), None));
+    }
 
     #[test]
     fn token_gives_notice_two_minutes_before_its_end_and_after_half_of_its_life() {

@@ -7,6 +7,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use tidepool_egress::list_named_servers;
 use tidepool_model_proxy::Services;
 use tidepool_proto::api::egress::EgressPolicy;
 use tidepool_proto::api::teams::TeamSettings;
@@ -46,6 +47,7 @@ use crate::sandbox::record::{SandboxRecord, check_annotation};
 use crate::sandbox::unknown_fields::UnknownFields;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::state::room::Promise;
+use crate::state::settings::check_nested_namespaces;
 use crate::turn::command::FinishedCommand;
 
 /// The longest name of a sandbox, in bytes.
@@ -129,6 +131,10 @@ pub(crate) async fn create_sandbox(
         if !sandbox.record.spec.ulimits.is_empty() {
             warnings = list_differences(&running.init, &[]).await?;
         }
+        let spec = &sandbox.record.spec;
+        if spec.nested_namespaces && host.backends.choose(spec)?.depends_on_host() {
+            warnings.extend(check_nested_namespaces());
+        }
         Ok(())
     });
     let started = start_under_lease(host, &sandbox, start).await;
@@ -186,13 +192,15 @@ fn build_record(
         None => Fallback::Files,
     };
     let lifetime = begin_lifetime(request)?;
+    let model_at = list_named_servers(&request.model_at);
     Ok(SandboxRecord {
         name: request.name.clone(),
         ignore: request.ignore.clone(),
         agent: request.agent.clone(),
         model_urls: request.model_urls.clone(),
-        model_at: request.model_at.clone(),
+        model_at: model_at.to_vec(),
         has_default_models: false,
+        refuses_default_models: model_at != request.model_at,
         accept_older: fallback == Fallback::Older,
         accept_files: fallback == Fallback::Files,
         require_processes: request.require_processes,
@@ -380,7 +388,9 @@ fn build_spec(
         ulimits: request.ulimits.clone(),
         extra_hosts: request.extra_hosts.clone(),
         network: match (
-            request.network || request.egress.is_some() || !request.model_at.is_empty(),
+            request.network
+                || request.egress.is_some()
+                || !list_named_servers(&request.model_at).is_empty(),
             request.private_networks,
         ) {
             (false, _) => Network::None,

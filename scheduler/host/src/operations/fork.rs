@@ -355,6 +355,7 @@ fn build_record(
         model_urls: parent.record.model_urls.clone(),
         model_at: parent.record.model_at.clone(),
         has_default_models: parent.record.has_default_models,
+        refuses_default_models: parent.record.refuses_default_models,
         accept_older: parent.record.accept_older,
         accept_files: parent.record.accept_files,
         require_processes: parent.record.require_processes,

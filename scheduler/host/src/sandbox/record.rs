@@ -55,6 +55,9 @@ pub struct SandboxRecord {
     /// Those servers are the default of its team or its host. A fork takes the present default.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_default_models: bool,
+    /// Neither it nor its forks take that default.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refuses_default_models: bool,
     /// An older checkpoint may be restored if no host can restore the newest.
     #[serde(default)]
     pub accept_older: bool,

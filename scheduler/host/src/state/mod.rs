@@ -15,6 +15,7 @@ pub mod limits;
 mod machine_memory;
 pub mod pod;
 pub(crate) mod programs;
+pub(crate) mod refused_work;
 pub(crate) mod room;
 pub(crate) mod settings;
 pub mod state_dir;

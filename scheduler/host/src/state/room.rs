@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 
 use crate::error::{Context, HostError, Result};
 use crate::state::machine_memory::MachineMemory;
+use crate::state::refused_work::RefusedWork;
 use crate::state::waiting_line::WaitingLine;
 
 /// The time between two readings of the used memory, below and above half of the total.
@@ -46,6 +47,8 @@ pub(crate) struct Room {
     debts: Mutex<Debts>,
     harmed: Mutex<Harmed>,
     pub(crate) waiting_creations: Arc<WaitingLine>,
+    /// Set on a host that takes no sandboxes.
+    pub(crate) refused_work: Option<RefusedWork>,
     /// The memory is overfull, or a sandbox was harmed.
     trouble: Notify,
 }
@@ -97,7 +100,11 @@ impl Drop for ReadyMemory {
 
 impl Room {
     /// Begins to watch the sandboxes below a cgroup, on a thread that no busy task can hold up.
-    pub(crate) fn start(cgroup_parent: &str, total_bytes: u64) -> Result<Arc<Self>> {
+    pub(crate) fn start(
+        cgroup_parent: &str,
+        total_bytes: u64,
+        is_closed: bool,
+    ) -> Result<Arc<Self>> {
         let memory = TotalMemory::new(cgroup_parent)?;
         let room = Arc::new(Self {
             total_bytes,
@@ -109,6 +116,7 @@ impl Room {
             debts: Mutex::default(),
             harmed: Mutex::default(),
             waiting_creations: Arc::default(),
+            refused_work: is_closed.then(RefusedWork::default),
             trouble: Notify::new(),
         });
         let (watched, thread) = (room.clone(), std::thread::Builder::new());
@@ -253,6 +261,12 @@ impl Room {
         demand: &Demand,
         restored: Option<SandboxId>,
     ) -> Result<Promise> {
+        if let Some(refused) = &self.refused_work {
+            refused.note_refusal(demand.ticket, Instant::now());
+            let text = "this host takes no sandboxes, and no other host has taken the sandbox; \
+                        repeat the request later, or add a host";
+            return Err(HostError::unavailable(ErrorReason::NoRoom, text));
+        }
         if !self.fits(demand) {
             // A sandbox may have ended since the last reading.
             self.measure();

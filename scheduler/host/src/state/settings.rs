@@ -107,6 +107,21 @@ fn read_sysctl(name: &str) -> Option<u64> {
     text.ok()?.trim().parse().ok()
 }
 
+/// Warns a sandbox that is to make namespaces, if this machine denies that.
+pub(crate) fn check_nested_namespaces() -> Option<String> {
+    judge_nested_namespaces(read_sysctl)
+}
+
+fn judge_nested_namespaces(read: impl Fn(&str) -> Option<u64>) -> Option<String> {
+    let name = "kernel.apparmor_restrict_unprivileged_userns";
+    (read(name) == Some(1)).then(|| {
+        format!(
+            "the host's sysctl {name} is 1, so programs such as bubblewrap cannot make their \
+             namespaces; set it to 0 on all hosts, for each boot"
+        )
+    })
+}
+
 fn judge_kernel(release: &str) -> Option<String> {
     let mut numbers = release
         .split(|c: char| !c.is_ascii_digit())
@@ -183,6 +198,17 @@ fn judge_state_mount(state_dir: &Path, flags: StatVfsMountFlags) -> Vec<String> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn restriction_of_ubuntu_is_named_for_nested_namespaces() {
+        let judge = |value| judge_nested_namespaces(|_| value);
+        assert!(
+            judge(Some(1))
+                .unwrap()
+                .contains("apparmor_restrict_unprivileged_userns")
+        );
+        assert_eq!((judge(Some(0)), judge(None)), (None, None));
+    }
 
     #[test]
     fn only_a_kernel_before_the_oldest_is_named() {

@@ -18,9 +18,9 @@ use tidepool_store_state_machine::{DomainScope, keys};
 use super::OperationResult;
 use crate::context::NodeContext;
 use crate::error::StoreError;
+use crate::membership::caller::{Caller, Role, describe_issued};
 use crate::membership::features;
 use crate::membership::issued::load_certificates;
-use crate::membership::pki::{Caller, Role, describe_issued};
 use crate::request_error::RequestError;
 
 pub(super) async fn list_certificates(

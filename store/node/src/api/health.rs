@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tidepool_basics::tasks;
 use tidepool_proto::api::health::{
-    Condition, ConditionKind, FleetHealth, HostReport, condense_conditions,
+    Condition, ConditionKind, FleetCapacity, FleetHealth, HostReport, condense_conditions,
 };
 use tidepool_proto::events::ExchangeHealth;
 use tidepool_proto::features::describe_release;
@@ -21,6 +21,7 @@ use tidepool_store_client::Client;
 use tidepool_store_client::operator::health::{
     StoreSurvey, UPGRADE_REMEDY, describe_lost_hosts, survey_store,
 };
+use tidepool_store_state_machine::capacity::{LoadedHost, describe_unmatched, sum_capacity};
 use tidepool_store_state_machine::hosts::{NO_HOST, host_state, read_id};
 use tidepool_store_state_machine::{DomainScope, write_domain};
 
@@ -61,6 +62,7 @@ struct DomainBoard {
     read_at: Option<Instant>,
     hosts: Vec<Host>,
     conditions: Vec<Condition>,
+    capacity: Option<FleetCapacity>,
 }
 
 impl HealthBoard {
@@ -143,16 +145,26 @@ impl DomainBoard {
             (hosts.iter()).partition(|host| host_state(Some(host)).has_lease());
         let mut conditions = describe_lost_hosts(&hosts);
         let gone = gone.into_iter().filter_map(|host| read_id(&host.id));
-        let mut seen = BTreeSet::new();
+        let (mut seen, mut homeless) = (BTreeSet::new(), 0);
         for holder in gone.chain([NO_HOST]) {
             let mut displaced = list_assignments(context, holder)?;
             displaced.retain(|a| a.domain == domain && seen.insert(a.sandbox.clone()));
+            // A further host would not help a sandbox that hosts have failed to restore.
+            let is_refused = |a: &Assignment| a.holder.is_empty() && !a.refused_by.is_empty();
+            let needs_host = |a: &&Assignment| a.wanted && !is_refused(a);
+            homeless += displaced.iter().filter(needs_host).count();
             conditions.extend(
                 displaced
                     .iter()
                     .filter_map(|a| describe_stranded(a, &hosts)),
             );
         }
+        let loaded = add_loads(context, &living);
+        let refused = (self.reports.values()).flat_map(|(_, report)| &report.refused_tickets);
+        let refused = BTreeSet::from_iter(refused).len();
+        // A sum without some hosts would make an autoscaler end machines.
+        self.capacity = (loaded.as_ref()).map(|loaded| sum_capacity(loaded, homeless, refused));
+        conditions.extend(loaded.iter().flat_map(|loaded| describe_unmatched(loaded)));
         conditions.extend(self.find_other_releases(&living));
         conditions.extend(self.find_open_ranges());
         self.conditions = condense_conditions(conditions);
@@ -202,6 +214,7 @@ impl DomainBoard {
         let reported = others.flat_map(|(_, (_, report))| &report.conditions);
         let mut health = FleetHealth {
             fleet: condense_conditions(self.conditions.iter().chain(reported).cloned()),
+            capacity: self.capacity,
             ..FleetHealth::default()
         };
         for host in &self.hosts {
@@ -213,6 +226,17 @@ impl DomainBoard {
     }
 }
 
+/// Returns `None` while this leader has yet to hear the load of a host.
+fn add_loads<'a>(context: &NodeContext, living: &[&'a Host]) -> Option<Vec<LoadedHost<'a>>> {
+    let (leases, now) = (context.leases.lock(), context.clock.now());
+    let add = |host: &&'a Host| {
+        let load = leases.loads.find_report(read_id(&host.id)?, now)?;
+        Some((*host, load.clone()))
+    };
+    let reporting = living.iter().filter(|host| host.knows_placement());
+    reporting.map(add).collect()
+}
+
 /// Returns a condition if a sandbox should run, and no host is left that could try it.
 fn describe_stranded(assignment: &Assignment, hosts: &[Host]) -> Option<Condition> {
     let last = match assignment.holder.is_empty() {
@@ -222,6 +246,7 @@ fn describe_stranded(assignment: &Assignment, hosts: &[Host]) -> Option<Conditio
     let origin = hosts.iter().find(|host| host.id == *last);
     let may_try = |host: &Host| {
         host_state(Some(host)) == HostState::Active
+            && !host.is_only_for_requests()
             && assignment.fits(host, origin)
             && !assignment.refusals().any(|id| id == host.id)
     };

@@ -18,12 +18,12 @@ use tidepool_proto::hosts::{
 };
 use tidepool_proto::placement::{HostLoad, MAX_DEMANDS, PlaceSandboxes, Placement, Placements};
 use tidepool_proto::wire::{array, request, response};
-use tidepool_proto::{DomainId, ErrorKind, GroupId, HostId, HostRun, SandboxId};
+use tidepool_proto::{DomainId, ErrorKind, GroupId, HostId, HostRun, RefusalReason, SandboxId};
 use tidepool_store_client::event_queue::NewEvent;
 use tidepool_store_state_machine::hosts::{
     host_state, load_assignment_within, load_host, load_host_within, load_list_number, read_id,
 };
-use tidepool_store_state_machine::supervisor::Fleet;
+use tidepool_store_state_machine::leases::Fleet;
 use tidepool_store_state_machine::{Command, DomainScope, op, read_domain};
 
 use super::{DONE, OperationResult, choose_domain, parse_sandbox_id};
@@ -63,6 +63,9 @@ pub(super) async fn register_host(
     scope: DomainScope,
     mut r: RegisterHost,
 ) -> OperationResult {
+    let Some(host) = r.host.clone() else {
+        return Err(RequestError::invalid("the registration has no host"));
+    };
     if !context.features.is_agreed(Feature::Needs)
         && let Some(profile) = r.host.as_mut().and_then(|host| host.profile.as_mut())
     {
@@ -74,13 +77,16 @@ pub(super) async fn register_host(
     {
         (host.restart_s, host.forget_after_s) = (0, 0);
     }
-    let Some(host) = r.host.clone() else {
-        return Err(RequestError::invalid("the registration has no host"));
-    };
     let id = HostId(array(&host.id, "a host id must have 16 bytes")?);
-    let load = move |context: &NodeContext| Ok(load_host(&context.meta(), id)?);
+    let own = scope.clone();
+    let load = move |context: &NodeContext| Ok(load_host_within(&context.meta(), id, &own)?);
+    let registering = context.registering.lock().await;
     let before = context.read_group(GroupId::META, load).await?;
+    if let Some(holder) = before.as_ref().filter(|holder| host.is_rival_of(holder)) {
+        return Err(describe_rival(context, id, holder));
+    }
     propose(context, &scope, op::Op::RegisterHost(r)).await?;
+    drop(registering);
     // A repeated request is no news.
     let is_repeated = before.as_ref().is_some_and(|before| before.run == host.run);
     let (kind, verb) = match before.map(|before| host_state(Some(&before))) {
@@ -101,6 +107,19 @@ pub(super) async fn register_host(
         load: None,
     };
     renew_lease(context, scope, renewal).await
+}
+
+/// Refuses a second machine. A holder that has fallen silent may be the same machine after a boot.
+fn describe_rival(context: &NodeContext, id: HostId, holder: &Host) -> RequestError {
+    let text = format!(
+        "host {} at {} has the id {id} and a lease",
+        holder.name, holder.addr
+    );
+    let refusal = RequestError::new(ErrorKind::Fenced, text);
+    match context.leases.lock().is_heard(id, context.clock.now()) {
+        true => refusal.because(RefusalReason::IdTaken),
+        false => refusal,
+    }
 }
 
 pub(super) async fn renew_lease(

@@ -27,7 +27,7 @@ use crate::maintenance::gc::{self, Collector};
 use crate::maintenance::integrity::{Auditor, CheckpointGuard};
 use crate::maintenance::scrub::Scrubber;
 use crate::maintenance::upkeep::Upkeep;
-use crate::membership::pki::{Caller, Role};
+use crate::membership::caller::{Caller, Role};
 use crate::membership::{cluster, features, join};
 use crate::request_error::RequestError;
 

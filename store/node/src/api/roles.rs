@@ -7,7 +7,7 @@
 
 use tidepool_proto::wire::request::Op;
 
-use crate::membership::pki::Role;
+use crate::membership::caller::Role;
 
 /// The callers that an operation is for.
 enum Permission {

@@ -18,7 +18,7 @@ use tidepool_store_state_machine::{ClusterState, keys, op, placement};
 
 use crate::context::NodeContext;
 use crate::error::StoreError;
-use crate::membership::pki::Caller;
+use crate::membership::caller::Caller;
 use crate::request_error::RequestError;
 use crate::storage::files;
 

@@ -12,9 +12,9 @@ use tidepool_store_client::{ClientIdentity, tls_config, transport};
 use tokio::task::JoinSet;
 
 use crate::context::NodeContext;
+use crate::membership::caller::{Caller, Role};
 use crate::membership::cluster::list_others;
 use crate::membership::member::connect_members;
-use crate::membership::pki::{Caller, Role};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIME: Duration = Duration::from_secs(2);

@@ -14,10 +14,11 @@ use tidepool_store_client::{Client, ClientConfig, ClientIdentity};
 
 use crate::config::NodeConfig;
 use crate::error::StoreError;
+use crate::membership::caller::Role;
 use crate::membership::discovery::{PROBING_LIFETIME, probe_all};
 use crate::membership::identity::{Identity, JOIN_MARKER};
 use crate::membership::join::join_cluster;
-use crate::membership::pki::{Pki, Role};
+use crate::membership::pki::Pki;
 use crate::membership::secret::StoreSecret;
 
 const PAUSE: Duration = Duration::from_millis(500);

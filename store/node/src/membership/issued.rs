@@ -18,7 +18,8 @@ use tidepool_store_state_machine::op::{ForgetCertificate, Op};
 
 use crate::context::NodeContext;
 use crate::error::StoreError;
-use crate::membership::pki::{Pki, Role, describe_issued};
+use crate::membership::caller::{Role, describe_issued};
+use crate::membership::pki::Pki;
 use crate::replication::driver::now_ms;
 use crate::request_error::RequestError;
 use crate::storage::files;

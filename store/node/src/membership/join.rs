@@ -25,8 +25,9 @@ use tidepool_store_state_machine::{Reply, op};
 
 use crate::context::NodeContext;
 use crate::error::StoreError;
+use crate::membership::caller::{Caller, Role, describe_issued};
 use crate::membership::identity::{Identity, JOIN_MARKER};
-use crate::membership::pki::{Caller, Pki, Role, SigningRequest, describe_issued};
+use crate::membership::pki::{Pki, SigningRequest};
 use crate::membership::{cluster, features};
 use crate::replication::driver::now_ms;
 use crate::request_error::RequestError;

@@ -1,6 +1,8 @@
 //! How this node belongs to a cluster: its identity, its certificates, how it joins, and how it
 //! follows the list of nodes. The records of hosts and their supervisor are here too.
 
+pub(crate) mod caller;
+pub(crate) mod clones;
 pub(crate) mod cluster;
 pub(crate) mod discovery;
 pub(crate) mod expiry;

@@ -16,8 +16,8 @@ use tidepool_startup::address::{Address, resolve_all};
 use tidepool_store_client::{Client, ClientConfig};
 
 use crate::context::NodeContext;
+use crate::membership::caller::Role;
 use crate::membership::cluster::list_others;
-use crate::membership::pki::Role;
 
 const INTERVAL: Duration = Duration::from_secs(3);
 const QUESTION_TIME: Duration = Duration::from_secs(10);

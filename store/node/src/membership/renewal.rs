@@ -14,7 +14,8 @@ use tidepool_store_client::{ClientIdentity, transport};
 use crate::config::NodeConfig;
 use crate::context::NodeContext;
 use crate::error::StoreError;
-use crate::membership::pki::{CLIENT_LIFETIME, NODE_LIFETIME, Pki, Role};
+use crate::membership::caller::Role;
+use crate::membership::pki::{CLIENT_LIFETIME, NODE_LIFETIME, Pki};
 use crate::membership::secret::StoreSecret;
 use crate::replication::driver::now_ms;
 

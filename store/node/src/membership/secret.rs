@@ -5,7 +5,8 @@ use std::path::Path;
 use rcgen::KeyPair;
 
 use crate::error::StoreError;
-use crate::membership::pki::{Pki, authority_params, pki_error};
+use crate::membership::caller::pki_error;
+use crate::membership::pki::{Pki, authority_params};
 
 const MIN_BYTES: usize = 32;
 /// The bytes before the seed in an Ed25519 key of PKCS #8 (RFC 8410, section 7).

@@ -16,7 +16,8 @@ use tidepool_proto::{GroupId, HostId, SandboxId};
 use tidepool_store_client::event_queue::NewEvent;
 use tidepool_store_raft::GroupStatus;
 use tidepool_store_state_machine::hosts::{NO_HOST, load_assignment, read_id};
-use tidepool_store_state_machine::supervisor::{self, Fleet, displaces_sandboxes};
+use tidepool_store_state_machine::leases::Fleet;
+use tidepool_store_state_machine::supervisor::{self, displaces_sandboxes};
 use tidepool_store_state_machine::{Command, op, read_domain};
 use tokio::task::JoinSet;
 

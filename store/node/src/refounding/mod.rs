@@ -17,9 +17,10 @@ use tidepool_store_state_machine::ReadError;
 use tokio::task::JoinSet;
 
 use crate::error::StoreError;
+use crate::membership::caller::Role;
 use crate::membership::cluster;
 use crate::membership::identity::REFOUNDING_MARKER;
-use crate::membership::pki::{Pki, Role};
+use crate::membership::pki::Pki;
 use crate::storage::files;
 use directory::Directory;
 

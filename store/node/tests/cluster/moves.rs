@@ -56,3 +56,37 @@ async fn host_learns_of_a_new_node_although_its_leader_stays() {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copy_of_a_node_starts_only_if_its_original_is_gone() {
+    let (dir, image) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let first = Node::start(config(dir.path(), 1, free_port())).await;
+    let mut nodes = BTreeMap::from([(1, first.unwrap())]);
+    for n in [2, 3] {
+        nodes.insert(n, join(dir.path(), n, &nodes[&1]).await);
+    }
+    wait_until_settled(&nodes, 3).await;
+    let original = config(dir.path(), 3, nodes[&3].local_addr());
+    nodes.remove(&3).unwrap().shutdown().await;
+    let clone = config(image.path(), 3, free_port());
+    let mut copy = std::process::Command::new("cp");
+    copy.arg("-a").args([&original.data_dir, &clone.data_dir]);
+    assert!(copy.status().unwrap().success());
+    while std::net::UdpSocket::bind(original.listen).is_err() {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let running = Node::start(original.clone()).await.unwrap();
+
+    let refusal = Node::start(clone.clone()).await.unwrap_err().to_string();
+    assert!(
+        refusal.contains("copy of the directory of store node 3"),
+        "{refusal}"
+    );
+    running.shutdown().await;
+    nodes.insert(3, Node::start(clone).await.unwrap());
+    wait_until_settled(&nodes, 3).await;
+
+    // The two have changed places, which only the lists of the others show.
+    let refusal = Node::start(original).await.unwrap_err().to_string();
+    assert!(refusal.contains("which runs at"), "{refusal}");
+}

@@ -11,8 +11,9 @@ use tidepool_store_state_machine::hosts::{
     NO_HOST, decode_host, host_state, load_assignment, load_host, read_id,
 };
 use tidepool_store_state_machine::keys::{self, Table};
+use tidepool_store_state_machine::leases::Fleet;
 use tidepool_store_state_machine::op::Op;
-use tidepool_store_state_machine::supervisor::{self, Fleet};
+use tidepool_store_state_machine::supervisor;
 
 use super::Node;
 use super::requests::Proposer;

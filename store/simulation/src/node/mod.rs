@@ -29,7 +29,7 @@ use tidepool_store_raft::{
     Action, BodyFetch, CallToken, Envelope, FetchId, Input, LogBounds, MAX_ENVELOPE, MultiRaft,
     MultiRaftConfig, MultiRaftError, Order, Target,
 };
-use tidepool_store_state_machine::supervisor::Leases;
+use tidepool_store_state_machine::leases::Leases;
 use tidepool_store_state_machine::{ClusterState, Layout, bugs, keys, placement};
 
 use crate::checker::Checker;

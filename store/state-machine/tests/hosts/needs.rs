@@ -5,8 +5,9 @@ use std::time::Duration;
 use tidepool_proto::hosts::HostProfile;
 use tidepool_proto::{ErrorKind, HostId};
 use tidepool_store_state_machine::hosts::load_host;
+use tidepool_store_state_machine::leases::{Fleet, Leases};
 use tidepool_store_state_machine::op::{AssignSandbox, LoseHost, Op};
-use tidepool_store_state_machine::supervisor::{Fleet, Leases, plan};
+use tidepool_store_state_machine::supervisor::plan;
 
 use super::{Memory, SANDBOX, assign, id, register, stop};
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 use tidepool_proto::hosts::HostState::{self, Active, Draining, Lost};
 use tidepool_proto::{HostId, HostRun};
 use tidepool_store_state_machine::hosts::{host_state, load_host};
+use tidepool_store_state_machine::leases::{Fleet, Leases};
 use tidepool_store_state_machine::op::{LoseHost, Op, SetHostState};
-use tidepool_store_state_machine::supervisor::{Fleet, Leases, plan};
+use tidepool_store_state_machine::supervisor::plan;
 
 use super::{Memory, assign, id, register};
 

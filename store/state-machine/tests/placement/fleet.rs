@@ -9,8 +9,9 @@ use tidepool_proto::placement::{
     derive_ticket,
 };
 use tidepool_proto::{HostId, HostRun, SandboxId};
+use tidepool_store_state_machine::leases::{Fleet, Leases};
 use tidepool_store_state_machine::op::Op;
-use tidepool_store_state_machine::supervisor::{Fleet, Leases, choose_page_size, plan};
+use tidepool_store_state_machine::supervisor::{choose_page_size, plan};
 
 use super::{build_host, build_load, decode_id, encode_id, id};
 

@@ -7,7 +7,7 @@ use quinn::{ClientConfig, Connection, Endpoint};
 use tidepool_proto::NodeId;
 use tidepool_proto::wire::SERVER_NAME;
 
-use crate::membership::pki::Caller;
+use crate::membership::caller::Caller;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 

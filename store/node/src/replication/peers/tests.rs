@@ -16,7 +16,8 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use super::connections::{PeerError, Peers};
 use super::push::{IncomingPush, IncomingPushes};
 use super::stream::Inbox;
-use crate::membership::pki::{Caller, Pki, SigningRequest};
+use crate::membership::caller::Caller;
+use crate::membership::pki::{Pki, SigningRequest};
 
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);

@@ -13,8 +13,7 @@ def list_active(store):
 
 
 def has_new_id(machine):
-    since = "_SYSTEMD_INVOCATION_ID=$(systemctl show --value -p InvocationID tidepool-host)"
-    return "has taken a new id" in machine.run(f"journalctl {since}")
+    return "has taken a new id" in machine.run("journalctl --boot --unit tidepool-host")
 
 
 def test_lasting_hosts_are_ready_and_take_no_sandboxes(stores):

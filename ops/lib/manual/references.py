@@ -136,7 +136,9 @@ def build_metrics_page(exposition: str) -> str:
         NOTICE.format("a daemon's /metrics") + "\n# Metrics",
         "```\ncurl --unix-socket /run/tidepool/host.sock http://localhost/metrics\n```\n"
         "For Prometheus, set [`metrics-listen`](configuration.md#more-servers). The format is "
-        "OpenMetrics. Each\nhost counts its own sandboxes, from the start of its daemon.",
+        "OpenMetrics. Each\nhost counts its own sandboxes, from the start of its daemon. "
+        "A host of a cluster also serves\n"
+        "[three gauges for the whole fleet](../spot-fleets.md#scale-the-spot-hosts).",
         format_table(["metric", "type", "labels", "meaning"], rows),
     ]
     return "\n\n".join(parts) + "\n"

@@ -7,7 +7,7 @@ PROBE_SETS = {"bookworm": "trampoline", "trixie": "ext4", "forky": "ctime"}
 OLDEST = next(iter(PROBE_SETS))
 DEFAULT_STEPS = [
     *["check", "session", "restart", "reboot", "upgrade"],
-    *["network", "calls", "disks", "fuzz"],
+    *["images", "network", "calls", "disks", "fuzz"],
 ]
 STEPS = [*DEFAULT_STEPS, "apparmor", "effects", "probes", "shortcuts", "firewalls", "pod", "shell"]
 # The guest with KVM boots once. Write tracking needs Linux 6.7.
@@ -25,7 +25,7 @@ def continues_oldest(suite: str, chosen: list[str]) -> bool:
 
 def plan_boots(suite: str, chosen: list[str]) -> list[list[str]]:
     """Returns the steps of each boot: one boot, and a second one for `reboot` or `apparmor`."""
-    early = ("check", "session", "network", "calls", "disks", "apparmor", "restart")
+    early = ("check", "images", "session", "network", "calls", "disks", "apparmor", "restart")
     first: list[str] = [step for step in early if step in chosen]
     if "reboot" in chosen or ("upgrade" in chosen and suite == OLDEST):
         first.append("remember")

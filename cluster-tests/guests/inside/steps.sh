@@ -93,6 +93,26 @@ print(len(socket.if_nameindex()) > 1)'
     tidepool sandbox rm linked
 }
 
+step_images() {
+    local options=/etc/tidepool/host.toml
+    import_image
+    systemctl stop tidepool-host
+    rm -rf /var/lib/tidepool/fs/{images,contents}/*
+    echo 'image-fetch = "used"' >>"$options"
+    systemctl start tidepool-host
+    tidepool sandbox create early --image debian --network
+    tidepool exec early -- true
+    ls -d /var/lib/tidepool/fs/images/*
+    du -sh /var/lib/tidepool/fs/images
+    expect_equal "the complete images" "" "$(find /var/lib/tidepool/fs/images -maxdepth 2 -name complete)"
+    kill -KILL "$(read_daemon_pid)"
+    sed -i '$d' "$options"
+    systemctl restart tidepool-host
+    expect_equal "a file that arrived late" "$(cksum </input/debian/usr/bin/tac)" \
+        "$(tidepool exec early -- sh -c 'cksum </usr/bin/tac')"
+    tidepool sandbox rm early
+}
+
 step_calls() {
     local sandbox table=(python3 -IS /root/calls.py)
     import_image

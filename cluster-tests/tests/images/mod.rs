@@ -3,6 +3,7 @@
 mod names;
 mod pulls;
 mod real_registry;
+mod served;
 mod tokens;
 mod volume;
 
@@ -43,19 +44,21 @@ fn remove_late_content(host: &TestHost, image: &str) {
 fn files_of_an_image_have_equal_numbers_in_each_form_of_erofs() {
     let mut host = TestHost::new();
     let shares = check_shortcut(&host, "shared-contents", (6, 16));
-    let best = if shares { "shared" } else { "whole" };
+    let (best, plain) = if shares { ("shared", "shared") } else { ("served", "whole") };
     let mut seen = Vec::new();
     for (off, form) in [
-        (None, best),
-        (Some("lazy-images"), best),
-        (Some("shared-contents"), "whole"),
-        (Some("erofs-images"), "unpacked"),
+        (&[][..], best),
+        (&["lazy-images"], plain),
+        (&["shared-contents"], "served"),
+        (&["shared-contents", "lazy-images"], "whole"),
+        (&["erofs-images"], "unpacked"),
     ] {
         host.stop();
         for image in list_dir(&host, "fs/images") {
             fs::remove_dir_all(image).unwrap();
         }
-        if let Some(shortcut) = off {
+        host.clear_options();
+        for shortcut in off {
             host.add_option("--without-shortcut", shortcut);
         }
         host.start();
@@ -67,8 +70,8 @@ fn files_of_an_image_have_equal_numbers_in_each_form_of_erofs() {
         seen.push(before);
         host.cli(["sandbox", "rm", "--forget", "a"]).json();
     }
-    assert!(seen[0] == seen[1] && seen[1] == seen[2], "{seen:?}");
-    assert_eq!(seen[0].lines().last(), seen[3].lines().last());
+    assert!(seen[..4].iter().all(|one| *one == seen[0]), "{seen:?}");
+    assert_eq!(seen[0].lines().last(), seen[4].lines().last());
 }
 
 #[test]

@@ -244,6 +244,11 @@ fn add_trainers(Script { setup, steps }: &mut Script, seed: u64) {
         let options = ["--mask-cpu-wait=30", "--lend-path=/var/tmp"];
         setup.host_options.extend(options.map(String::from));
     }
+    if seed % 4 == 3 {
+        let of_stock = ["--without-shortcut=shared-contents", "--image-fetch=used"];
+        (setup.host_options).retain(|option| !of_stock.contains(&option.as_str()));
+        setup.host_options.extend(of_stock.map(String::from));
+    }
     insert_operation(steps, Operation::RestartTrainer, 8, random);
     insert_operation(steps, Operation::CrashCalls, 6, random);
 }

@@ -8,6 +8,7 @@ use tidepool_proto::recipe::{Recipe, Segment};
 use tidepool_proto::tree::Content;
 
 use super::inodes::{FileContent, ImageTree};
+use crate::ext4::ContentMap;
 use crate::capture::display_path;
 use crate::chunks::{ChunkSource, LoadedChunks, SourceError, load_recipe};
 use crate::restore::RestoreError;
@@ -64,6 +65,37 @@ pub fn write_contents(
         }
     }
     batch.flush(source)
+}
+
+/// Maps the bytes of the whole form to chunks. `offsets` has the place of each content.
+pub(super) fn map_contents(
+    tree: &ImageTree,
+    offsets: &[u64],
+    source: &mut dyn ChunkSource,
+) -> Result<ContentMap, RestoreError> {
+    let mut map = ContentMap::new(0);
+    let fail = |file: &FileContent, source| RestoreError::Source {
+        path: display_path(&tree.find_path(file)),
+        source,
+    };
+    // Few files of an image have a stored recipe, so all these recipes come in one request.
+    let names = tree.contents().iter().flat_map(|file| match &file.content {
+        Content::Stored { recipe, .. } => recipe.chunks.as_slice(),
+        _ => &[],
+    });
+    let recipes = LoadedChunks::load(source, names.copied().collect());
+    let mut recipes = recipes.map_err(|e| fail(&tree.contents()[0], e))?;
+    for (file, at) in tree.contents().iter().zip(offsets) {
+        match &file.content {
+            Content::Inline(bytes) => map.add_bytes(*at, bytes),
+            Content::Recipe(recipe) => map.add_recipe(*at, recipe),
+            Content::Stored { len, recipe } => {
+                let recipe = load_recipe(&mut recipes, recipe, *len);
+                map.add_recipe(*at, &recipe.map_err(|e| fail(file, e))?);
+            }
+        }
+    }
+    Ok(map)
 }
 
 struct Batch<'a> {

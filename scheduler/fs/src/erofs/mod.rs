@@ -2,7 +2,8 @@
 //!
 //! The host loads an [`ImageTree`] and writes it in one of two forms. [`write_metadata`] leaves the
 //! contents of larger files out: an overlay finds them by their [`ContentName`] in a directory that
-//! [`write_contents`] fills. [`write_whole`] puts them inside.
+//! [`write_contents`] fills. [`write_whole`] puts them inside, and [`write_base`] leaves their
+//! places there empty until they are read.
 //!
 //! Invariant: the inode numbers depend on the tree alone, in both forms and in all releases. So do
 //! all bytes of the whole form, which stored microVMs have mapped. See
@@ -15,4 +16,4 @@ mod writer;
 
 pub use contents::{ContentTarget, write_contents};
 pub use inodes::{ContentName, FileContent, ImageTree};
-pub use writer::{write_metadata, write_whole};
+pub use writer::{write_base, write_metadata, write_whole};

@@ -1,15 +1,17 @@
 //! Encodes an image in the format of the kernel's `fs/erofs/erofs_fs.h`, at the places that
 //! `layout.rs` chose. It uses no feature that Linux 5.15 lacks.
 
+use std::ops::Range;
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
 
-use super::contents::{ContentTarget, write_contents};
+use super::contents::{ContentTarget, map_contents, write_contents};
 use super::inodes::{Body, ImageTree, Inode, TRUSTED, push_xattr};
 use super::layout::{
     BLOCK, DIR_ENTRY_BYTES, FIRST_INODE, HOLE_BYTES, Layout, Place, XATTR_HEADER_BYTES,
     split_into_blocks,
 };
+use crate::ext4::BaseFile;
 use crate::chunks::ChunkSource;
 use crate::restore::RestoreError;
 
@@ -44,6 +46,29 @@ pub fn write_whole(
     file: &File,
     source: &mut dyn ChunkSource,
 ) -> Result<(), RestoreError> {
+    let offsets = write_frame(tree, file)?.0;
+    let targets = tree.contents().iter().zip(offsets);
+    let targets = targets.map(|(content, offset)| ContentTarget {
+        content,
+        file,
+        offset,
+    });
+    write_contents(tree, &Vec::from_iter(targets), source)
+}
+
+/// Writes the whole form as a base, whose contents can arrive later. `file` must be empty.
+pub fn write_base(
+    tree: &ImageTree,
+    file: File,
+    source: &mut dyn ChunkSource,
+) -> Result<BaseFile, RestoreError> {
+    let (offsets, contents) = write_frame(tree, &file)?;
+    let map = map_contents(tree, &offsets, source)?;
+    BaseFile::create_for_image(file, contents, &map).map_err(fail_to_write)
+}
+
+/// Writes the metadata of the whole form. Returns the offset of each content, and the bytes of all.
+fn write_frame(tree: &ImageTree, file: &File) -> Result<(Vec<u64>, Range<u64>), RestoreError> {
     let layout = Layout::plan(tree);
     let (mut blocks, mut content_blocks) = (layout.blocks, Vec::new());
     for content in tree.contents() {
@@ -56,13 +81,13 @@ pub fn write_whole(
         content_blocks: Some(&content_blocks),
     };
     encoder.write(file, blocks)?;
-    let targets = tree.contents().iter().zip(&content_blocks);
-    let targets = targets.map(|(content, block)| ContentTarget {
-        content,
-        file,
-        offset: block * BLOCK,
-    });
-    write_contents(tree, &Vec::from_iter(targets), source)
+    let offsets = content_blocks.iter().map(|block| block * BLOCK).collect();
+    Ok((offsets, layout.blocks * BLOCK..blocks * BLOCK))
+}
+
+fn fail_to_write(source: io::Error) -> RestoreError {
+    let (op, path) = ("write".into(), "the image".into());
+    RestoreError::Io { op, path, source }
 }
 
 struct Encoder<'a> {
@@ -83,11 +108,7 @@ impl Encoder<'_> {
         };
         let written = self.write_parts(file, count);
         let written = written.and_then(|()| file.set_len(blocks * BLOCK));
-        written.map_err(|source| RestoreError::Io {
-            op: "write".into(),
-            path: "the image".into(),
-            source,
-        })
+        written.map_err(fail_to_write)
     }
 
     fn write_parts(&self, file: &File, blocks: u32) -> io::Result<()> {

@@ -1,5 +1,5 @@
-//! The base of served disks: a sparse file with the disk as it was computed, whose contents arrive
-//! in *pieces*. The daemon fills it, and disk servers read it.
+//! The base of served disks or of a served image: a sparse file with a computed file system, whose
+//! contents arrive in *pieces*. The daemon fills it, and disk servers read it.
 //!
 //! It describes itself, so a later daemon goes on without the tree.
 //! Layout: `docs/reference/formats.md`.
@@ -13,7 +13,7 @@ use std::os::unix::fs::FileExt;
 use tidepool_proto::ChunkName;
 
 use super::blocks::{get32, get64, put, put32};
-use super::contents::{Slice, join_slices};
+use super::contents::{ContentMap, Slice, join_slices};
 use super::layout::Layout;
 use crate::chunks::{ChunkSource, LoadedChunks, SourceError};
 use crate::restore::RestoreError;
@@ -26,6 +26,14 @@ const SLICES_PER_BATCH: usize = 4096;
 /// Reading so many slices costs about as much as reading one.
 const SLICES_PER_READ: u64 = 128;
 
+/// The bytes of a base that are probably one whole chunk. Only their hash proves that.
+#[derive(Debug, Clone, Copy)]
+pub struct ChunkPlace {
+    pub name: ChunkName,
+    pub at: u64,
+    pub len: u32,
+}
+
 pub struct BaseFile {
     file: File,
     contents: Range<u64>,
@@ -36,23 +44,49 @@ pub struct BaseFile {
 impl BaseFile {
     /// Writes a layout without its contents into an empty file.
     pub fn create(file: File, layout: &Layout) -> io::Result<Self> {
+        layout.write_metadata(&file)?;
+        Self::append_map(file, layout.contents(), layout.used_bytes, &layout.map)
+    }
+
+    /// Completes a file that has an image's metadata, and a hole for its `contents`.
+    pub(crate) fn create_for_image(
+        file: File,
+        contents: Range<u64>,
+        map: &ContentMap,
+    ) -> io::Result<Self> {
+        let this = Self::append_map(file, contents.clone(), contents.end, map)?;
+        // The holes of sparse files need no fetch, and take no space.
+        let mut marks = vec![1; this.count_pieces() as usize];
+        for slice in &map.slices {
+            let pieces = this.find_pieces(slice.at..slice.end());
+            marks[pieces.start as usize..pieces.end as usize].fill(0);
+        }
+        this.file.write_all_at(&marks, this.used_bytes)?;
+        Ok(this)
+    }
+
+    fn append_map(
+        file: File,
+        contents: Range<u64>,
+        used_bytes: u64,
+        map: &ContentMap,
+    ) -> io::Result<Self> {
         let this = Self {
             file,
-            contents: layout.contents(),
-            used_bytes: layout.used_bytes,
-            slices: layout.map.slices.len() as u64,
+            contents,
+            used_bytes,
+            slices: map.slices.len() as u64,
         };
-        layout.write_metadata(&this.file)?;
         let mut end = this.used_bytes;
         let mut append = |bytes: &[u8]| {
             end += bytes.len() as u64;
             this.file.write_all_at(bytes, end - bytes.len() as u64)
         };
         append(&vec![0; this.count_pieces() as usize])?;
-        for batch in layout.map.slices.chunks(SLICES_PER_BATCH) {
+        for batch in map.slices.chunks(SLICES_PER_BATCH) {
             append(Vec::from_iter(batch.iter().map(encode_slice)).as_flattened())?;
         }
-        append(&layout.map.inline)?;
+        append(&map.inline)?;
         let numbers = [
             this.contents.start,
             this.contents.end,
@@ -160,6 +194,41 @@ impl BaseFile {
         pieces: impl IntoIterator<Item = u64>,
         source: &mut dyn ChunkSource,
     ) -> Result<(), RestoreError> {
+        self.fetch_pieces(pieces, source, false).map(drop)
+    }
+
+    /// As [`Self::fetch`], but also writes the parts of those chunks that lie beyond the pieces.
+    pub fn fetch_whole_chunks(
+        &self,
+        pieces: impl IntoIterator<Item = u64>,
+        source: &mut dyn ChunkSource,
+    ) -> Result<Vec<ChunkPlace>, RestoreError> {
+        self.fetch_pieces(pieces, source, true)
+    }
+
+    /// Lists the chunks that [`Self::fetch_whole_chunks`] has written.
+    pub fn list_arrived_chunks(&self) -> io::Result<Vec<ChunkPlace>> {
+        let marks = self.read(self.used_bytes, self.count_pieces())?;
+        let mut places = Vec::new();
+        for first in (0..self.slices).step_by(SLICES_PER_BATCH) {
+            let end = self.slices.min(first + SLICES_PER_BATCH as u64);
+            let mut slices = self.read_slices(first..end)?;
+            slices.retain(|slice| {
+                let mut pieces = self.find_pieces(slice.at..slice.end());
+                pieces.any(|piece| marks[piece as usize] != 0)
+            });
+            places.extend(slices.iter().filter_map(find_place));
+        }
+        Ok(places)
+    }
+
+    fn fetch_pieces(
+        &self,
+        pieces: impl IntoIterator<Item = u64>,
+        source: &mut dyn ChunkSource,
+        writes_whole_chunks: bool,
+    ) -> Result<Vec<ChunkPlace>, RestoreError> {
+        let mut places = Vec::new();
         let (mut runs, count) = (Vec::new(), self.count_pieces());
         let pieces = pieces.into_iter().take_while(|piece| *piece < count);
         for asked in list_runs(&Vec::from_iter(pieces)) {
@@ -172,7 +241,11 @@ impl BaseFile {
         let chunks = LoadedChunks::load(source, slices.filter_map(|slice| slice.chunk).collect());
         let chunks = chunks.map_err(fail_to_read)?;
         for (run, mut slices) in runs {
-            let range = self.find_bytes(run.clone());
+            let mut range = self.find_bytes(run.clone());
+            if writes_whole_chunks && let Some((first, last)) = slices.first().zip(slices.last()) {
+                range = range.start.min(first.at)..range.end.max(last.end());
+                places.extend(slices.iter().filter_map(find_place));
+            }
             let inline = self.read_inline(&mut slices).map_err(fail_to_write)?;
             let bytes = join_slices(range.clone(), &slices, &inline, &chunks);
             let written = (self.file).write_all_at(&bytes.map_err(fail_to_read)?, range.start);
@@ -182,7 +255,7 @@ impl BaseFile {
             let marked = self.file.write_all_at(&marks, self.used_bytes + run.start);
             marked.map_err(fail_to_write)?;
         }
-        Ok(())
+        Ok(places)
     }
 
     fn find_bytes(&self, pieces: Range<u64>) -> Range<u64> {
@@ -238,6 +311,12 @@ impl BaseFile {
         self.file.read_exact_at(&mut bytes, at)?;
         Ok(bytes)
     }
+}
+
+fn find_place(slice: &Slice) -> Option<ChunkPlace> {
+    let name = slice.chunk.filter(|_| slice.offset == 0)?;
+    let (at, len) = (slice.at, slice.len);
+    Some(ChunkPlace { name, at, len })
 }
 
 fn list_runs(pieces: &[u64]) -> impl Iterator<Item = Range<u64>> {

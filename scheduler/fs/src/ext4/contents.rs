@@ -29,7 +29,7 @@ impl Slice {
     }
 }
 
-pub(super) struct ContentMap {
+pub(crate) struct ContentMap {
     /// The blocks that contents take.
     pub(super) blocks: Range<u64>,
     /// Sorted by their position.
@@ -38,7 +38,7 @@ pub(super) struct ContentMap {
 }
 
 impl ContentMap {
-    pub(super) fn new(first_block: u64) -> Self {
+    pub(crate) fn new(first_block: u64) -> Self {
         Self {
             blocks: first_block..first_block,
             slices: Vec::new(),
@@ -81,6 +81,32 @@ impl ContentMap {
             position += segment.len();
         }
         extents
+    }
+
+    /// Adds a file of an image, which lies at `at` with its holes. Files come in their order.
+    pub(crate) fn add_recipe(&mut self, mut at: u64, recipe: &Recipe) {
+        for segment in &recipe.segments {
+            if let Segment::Data { chunk, offset, len } = *segment {
+                self.add_slice(at, len, Some(chunk), offset.into());
+            }
+            at += segment.len();
+        }
+    }
+
+    /// As [`Self::add_recipe`], for a file that lay inside its tree node.
+    pub(crate) fn add_bytes(&mut self, at: u64, bytes: &[u8]) {
+        self.add_slice(at, bytes.len() as u32, None, self.inline.len() as u64);
+        self.inline.extend_from_slice(bytes);
+    }
+
+    fn add_slice(&mut self, at: u64, len: u32, chunk: Option<ChunkName>, offset: u64) {
+        self.slices.push(Slice {
+            at,
+            len,
+            inode: 0,
+            chunk,
+            offset,
+        });
     }
 
     /// Extends a file's extents over its next bytes. Returns their position on the disk.

@@ -17,7 +17,8 @@ mod layout;
 mod loader;
 mod nodes;
 
-pub use base_file::{BaseFile, PIECE_BYTES};
+pub use base_file::{BaseFile, ChunkPlace, PIECE_BYTES};
+pub(crate) use contents::ContentMap;
 pub use groups::Geometry;
 pub use inodes::InodeStamps;
 pub use layout::{Layout, Placement};

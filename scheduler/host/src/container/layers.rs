@@ -3,6 +3,7 @@
 use tidepool_proto::TreeId;
 use tidepool_runtime::{Layers, SandboxSpec};
 
+use crate::disks::failures::link_image_server;
 use crate::container::host::ContainerHost;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{Context, Result};
@@ -22,6 +23,7 @@ pub(super) async fn prepare_layers(
     // In a restore, the disk exists already.
     let limit = spec.disk_bytes.unwrap_or(host.limits.disk_bytes);
     host.disks.create_disk(dir, limit).await?;
+    link_image_server(&dir.0, service.unwrap_or(""), image.server.as_deref())?;
     let mut work = dir.disk().root().join("work");
     work.extend(service);
     let layers = Layers {

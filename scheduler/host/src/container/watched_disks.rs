@@ -69,7 +69,7 @@ impl WatchedDisks {
     fn select_disks(&self, look: Look) -> Vec<(SandboxName, Arc<DiskMonitor>)> {
         let disks = self.disks.lock();
         let chosen = (disks.iter().enumerate())
-            .filter(|(index, (_, disk))| disk.served.is_some() || look.covers(*index, disks.len()));
+            .filter(|(index, (_, disk))| disk.has_servers() || look.covers(*index, disks.len()));
         let own = chosen.map(|(_, (name, disk))| (name.clone(), disk.clone()));
         own.collect()
     }

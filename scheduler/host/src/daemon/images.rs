@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tidepool_proto::TreeId;
 
@@ -13,8 +13,7 @@ const RESUME_PAUSE: Duration = Duration::from_secs(1);
 const SHORTEST_EVICTION_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_EVICTION_PAUSE: Duration = Duration::from_secs(30);
 const LAYER_REMOVAL_PAUSE: Duration = Duration::from_secs(3600);
-/// How long an unused image stays while the disk is short of space.
-const KEEP_WHEN_SHORT: Duration = Duration::from_secs(5 * 60);
+const ROOM_PAUSE: Duration = Duration::from_millis(500);
 
 /// Continues the fetches of an earlier daemon.
 pub(super) async fn resume_images(host: Arc<Host>) {
@@ -45,18 +44,17 @@ pub(super) async fn keep_evicting_images(host: Arc<Host>) {
     (host.images.local)
         .allow_evictions(Box::new(list_in_use))
         .await;
+    let (pause, mut evicted_at) = (keep.min(LONGEST_EVICTION_PAUSE), Instant::now());
     loop {
-        tokio::time::sleep(keep.clamp(SHORTEST_EVICTION_PAUSE, LONGEST_EVICTION_PAUSE)).await;
-        let is_short = host.disks.space.is_short().unwrap_or(false);
-        let keep = if is_short {
-            keep.min(KEEP_WHEN_SHORT)
-        } else {
-            keep
-        };
-        if let Err(e) = host.images.local.evict_unused(keep).await {
+        tokio::time::sleep(keep.clamp(SHORTEST_EVICTION_PAUSE, ROOM_PAUSE)).await;
+        if evicted_at.elapsed() < pause {
+            host.images.local.make_room().await;
+            continue;
+        }
+        if let Err(e) = host.images.local.evict_unused(Some(keep)).await {
             tracing::warn!(error = %e, "cannot evict an unused image");
         }
-        host.images.local.make_room().await;
+        evicted_at = Instant::now();
     }
 }
 

@@ -158,6 +158,11 @@ impl OwnConditions {
     /// of `--leave-disk`, or of refused turns, whose chunks a collection frees again.
     fn describe_disk(&self, name: &str) -> Option<Condition> {
         let host = &self.host;
+        if host.disks.space.lacks_inodes() {
+            let message = format!("the disk of host {name} has nearly no free inodes");
+            let remedy = "move or remove sandboxes, or give the host a disk with more inodes";
+            return Some(ConditionKind::DiskFilling.raise(name, message, remedy));
+        }
         let free_bytes = host.disks.space.read_free_bytes().ok()?;
         let kept = host.limits.kept_disk_bytes;
         if free_bytes / 2 >= kept {

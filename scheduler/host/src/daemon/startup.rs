@@ -32,7 +32,7 @@ use crate::backup::schedule::keep_making_backups;
 use crate::cluster::founding::claim_lone_sandboxes;
 use crate::cluster::lease_keeper::LeaseKeeper;
 use crate::cluster::link_monitor::monitor_links;
-use crate::cluster::readiness::{fetch_images, probe_store};
+use crate::cluster::readiness::probe_store;
 use crate::cluster::reconciler::Reconciler;
 use crate::cluster::watcher::watch_assignments;
 use crate::config::{Config, ImageFetch};
@@ -51,7 +51,6 @@ use crate::events::EventLog;
 use crate::events::webhook::Webhook;
 use crate::host::Host;
 use crate::images::Images;
-use crate::images::dirs::ImageForm;
 use crate::images::setup::open_images;
 use crate::kubernetes::KubernetesNode;
 use crate::membership::certificate::HostCertificate;
@@ -274,9 +273,9 @@ impl Foundation {
             shortcuts,
             &self.state,
             (&self.store, &self.teams),
-            &self.disks.trash,
+            &self.disks,
         )?;
-        if fetch == ImageFetch::Used && images.local.form() != ImageForm::Lazy {
+        if fetch == ImageFetch::Used && !images.local.form().is_lazy() {
             tracing::warn!(
                 "this host lacks the shortcut lazy-images, so it fetches used images whole"
             );
@@ -424,7 +423,6 @@ async fn join_cluster(host: &Arc<Host>, membership: &Arc<Membership>) -> Result<
     tasks::spawn(watch_assignments(host.clone(), membership.clone()));
     tasks::spawn(probe_store(host.clone(), membership.clone()));
     tasks::spawn(monitor_links(host.clone(), membership.clone()));
-    tasks::spawn(fetch_images(host.clone()));
     // The lease guard may keep sandboxes frozen until the lease is valid.
     membership.wait_for_lease().await;
     Ok(reconciler)

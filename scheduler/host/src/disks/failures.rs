@@ -21,6 +21,8 @@ use crate::error::{Context, HostError, Result};
 /// ext4 counts a failed write of a file as a warning, and one of its own tables as an error.
 const COUNTERS: [&str; 2] = ["warning_count", "errors_count"];
 
+const IMAGE_LINK_PREFIX: &str = "image-server.";
+
 /// The reason why a disk has failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DiskFailure {
@@ -34,6 +36,8 @@ pub(crate) enum DiskFailure {
 /// The signs of failure of one disk. The kernel keeps them, so a later daemon finds them too.
 pub(crate) struct DiskMonitor {
     pub(crate) served: Option<ServedDisk>,
+    /// The servers of the images below the disk. `None` stands for one that has ended.
+    images: Vec<Option<ServedDisk>>,
     device: PathBuf,
     /// They do not keep the disk mounted. Reading them fails once it is gone.
     counters: Vec<File>,
@@ -51,6 +55,7 @@ impl DiskMonitor {
             let counters = COUNTERS.map(|name| File::open(locate_settings(&device).join(name)));
             Ok(Self {
                 served: ServedDisk::open(dir)?,
+                images: open_image_servers(dir)?,
                 counters: counters.into_iter().collect::<io::Result<_>>()?,
                 device,
                 asking: Mutex::default(),
@@ -66,10 +71,21 @@ impl DiskMonitor {
         if let Some(cause) = self.served.as_ref().and_then(ServedDisk::find_failure) {
             return Some(DiskFailure::Other(cause));
         }
+        let find = |image: &Option<ServedDisk>| match image {
+            Some(image) => image.find_failure(),
+            None => Some("its server has ended".into()),
+        };
+        if let Some(cause) = self.images.iter().find_map(find) {
+            return Some(DiskFailure::Other(format!("its image has failed: {cause}")));
+        }
         if self.has_counted_trouble().unwrap_or(false) {
             self.failure.get_or_init(|| DiskFailure::LostWrites);
         }
         self.failure.get().cloned()
+    }
+
+    pub(crate) fn has_servers(&self) -> bool {
+        self.served.is_some() || !self.images.is_empty()
     }
 
     fn has_counted_trouble(&self) -> io::Result<bool> {
@@ -104,7 +120,8 @@ impl DiskMonitor {
     /// `owner` is a noun for the error, such as "the sandbox". Blocks.
     pub(crate) fn probe(&self, owner: &str) -> Result<()> {
         let searched = self.search_lost_tables();
-        let served = || self.served.as_ref()?.probe().err();
+        let mut servers = self.images.iter().chain([&self.served]).flatten();
+        let served = || servers.find_map(|server| server.probe().err());
         let cause = self.find_failure().map(|failure| failure.to_string());
         match cause.or_else(|| Some(searched.err().or_else(served)?.to_string())) {
             None => Ok(()),
@@ -114,6 +131,25 @@ impl DiskMonitor {
             )),
         }
     }
+}
+
+/// Notes which server, if any, shows the image of one container on the disk in `dir`.
+pub(crate) fn link_image_server(dir: &Path, container: &str, server: Option<&Path>) -> Result<()> {
+    let link = dir.join(format!("{IMAGE_LINK_PREFIX}{container}"));
+    let _ = fs::remove_file(&link);
+    let linked = server.map_or(Ok(()), |server| std::os::unix::fs::symlink(server, &link));
+    linked.context(format!("making {}", link.display()))
+}
+
+fn open_image_servers(dir: &Path) -> io::Result<Vec<Option<ServedDisk>>> {
+    let mut servers = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if (entry.file_name().to_string_lossy()).starts_with(IMAGE_LINK_PREFIX) {
+            servers.push(ServedDisk::open(&entry.path())?);
+        }
+    }
+    Ok(servers)
 }
 
 /// Probes the disk in `dir` once, if there is a disk. Blocks.

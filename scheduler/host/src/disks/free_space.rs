@@ -44,6 +44,8 @@ const DIVISION_DROP: u64 = 16;
 
 /// A disk whose room ends so close to its limit has reached that limit.
 const LIMIT_SLACK: u64 = 1 << 20;
+/// Unused images yield to a disk whose room is less than this, or than what the disk has used.
+const AMPLE_ROOM: u64 = 2 << 30;
 /// A write may fail although a few blocks are left.
 const FULL_ROOM: u64 = 16 * BLOCK;
 
@@ -64,6 +66,8 @@ pub struct DiskSpace {
     unwritten: AtomicU64,
     /// The last division has given a disk less room than its limit.
     is_squeezing: AtomicBool,
+    /// The free bytes with which no such disk would be full soon, or 0.
+    wanted_free: AtomicU64,
 }
 
 /// The result of the last [`DiskSpace::share`].
@@ -141,6 +145,7 @@ impl DiskSpace {
             term: Mutex::default(),
             unwritten: AtomicU64::new(0),
             is_squeezing: AtomicBool::new(false),
+            wanted_free: AtomicU64::new(0),
         }
     }
 
@@ -167,9 +172,21 @@ impl DiskSpace {
         read_available_bytes(&self.dir)
     }
 
-    /// Returns whether there is space to unpack an image in advance.
-    pub fn is_plentiful(&self) -> Result<bool> {
-        Ok(self.read_free_bytes()? / 4 > self.kept)
+    /// Returns whether sandboxes or the store lack space, once so many more bytes are taken.
+    pub(crate) fn lacks_room_beside(&self, bytes: u64) -> bool {
+        let taken = bytes + self.promised.lock().total();
+        let wanted = self.wanted_free.load(Relaxed).max(2 * self.kept + taken);
+        self.read_free_bytes().is_ok_and(|free| free < wanted)
+    }
+
+    /// Ends the present division, so that the next one hands the freed space to the disks.
+    pub(crate) fn note_freed_space(&self) {
+        *self.term.lock() = None;
+    }
+
+    /// Returns whether fewer than a fiftieth of the file system's inodes are free.
+    pub(crate) fn lacks_inodes(&self) -> bool {
+        rustix::fs::statvfs(&self.dir).is_ok_and(|disk| disk.f_favail < disk.f_files / 50)
     }
 
     /// Returns whether less than twice the kept space is free.
@@ -318,7 +335,8 @@ impl DiskSpace {
         disks.sort_unstable_by(|a, b| a.root().as_os_str().cmp(b.root().as_os_str()));
         disks.dedup_by(|a, b| a.root().as_os_str() == b.root().as_os_str());
         disks.clone_into(&mut division.disks);
-        let (free, shared) = self.read_together(&disks)?;
+        let (all_free, shared) = self.read_together(&disks)?;
+        let free = all_free;
         let promised = self.promised.lock().total();
         let is_short = free / 2 < self.kept;
         let unpromised = free.saturating_sub(promised);
@@ -349,6 +367,10 @@ impl DiskSpace {
         let mut changes: Vec<_> = shared.iter().zip(rooms).collect();
         let is_squeezing = (changes.iter()).any(|((_, usage), room)| usage.is_squeezed_by(*room));
         self.is_squeezing.store(is_squeezing, Relaxed);
+        let lacking = changes.iter().map(|((_, usage), room)| usage.count_lack(*room));
+        let lacking: u64 = lacking.sum();
+        let wanted = if lacking == 0 { 0 } else { all_free + lacking };
+        self.wanted_free.store(wanted, Relaxed);
         // Shrink rooms before growing others (`false` sorts first), so no space is given out twice.
         changes.sort_by_key(|((_, usage), room)| *room > usage.room);
         for ((disk, usage), room) in changes {
@@ -368,6 +390,15 @@ impl DiskUsage {
 
     fn is_squeezed_by(&self, room: u64) -> bool {
         self.used + room + LIMIT_SLACK < self.limit
+    }
+
+    /// Returns by how much a room is less than ample, if the host is the cause.
+    fn count_lack(&self, room: u64) -> u64 {
+        let ample = (self.used.max(AMPLE_ROOM)).min(self.limit.saturating_sub(self.used));
+        match self.is_squeezed_by(room) {
+            true => ample.saturating_sub(room),
+            false => 0,
+        }
     }
 
     pub(crate) fn is_full(&self) -> bool {

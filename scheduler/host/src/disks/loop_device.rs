@@ -39,7 +39,7 @@ pub(crate) struct LoopDevice {
 
 impl LoopDevice {
     /// Makes a device of `file`, which must be open for writing.
-    pub(super) fn attach(file: &File) -> io::Result<Self> {
+    pub(crate) fn attach(file: &File) -> io::Result<Self> {
         Self::configure(file, AUTOCLEAR | DIRECT_IO)
     }
 

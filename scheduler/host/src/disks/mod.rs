@@ -16,7 +16,7 @@ pub mod sandbox_disk;
 pub(crate) mod served_disk;
 pub mod server;
 mod spare_disks;
-mod supplier;
+pub(crate) mod supplier;
 pub mod trash;
 
 use std::sync::{Arc, Weak};

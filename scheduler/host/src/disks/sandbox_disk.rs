@@ -22,9 +22,9 @@ use crate::error::{Context, HostError, Result};
 /// The block size of disks.
 pub(crate) const BLOCK: u64 = 4096;
 /// The sparse file. For a served disk it holds only the sectors that were written.
-pub(super) const IMAGE: &str = "disk.img";
+pub(crate) const IMAGE: &str = "disk.img";
 /// A hard link to the base of a served disk. The daemon removes it to end all waits for contents.
-pub(super) const BASE: &str = "disk.base";
+pub(crate) const BASE: &str = "disk.base";
 /// Even a full disk begins with this room, for the directories of the overlay.
 const LEAST_ROOM: u64 = 64 << 10;
 /// A disk exceeds its limit by this plus a sixteenth of the limit. The extra room holds ext4's own

@@ -21,6 +21,9 @@ use crate::store::transfer::Fetcher;
 /// The pieces of one fetch for which a restore waits.
 const BATCH_PIECES: u64 = 256;
 
+/// Leads to the loop device of a served image, which has no mount in its directory.
+pub(crate) const DEVICE_LINK: &str = "device";
+
 pub(crate) struct ServedDisk {
     dir: File,
     log: File,
@@ -28,7 +31,7 @@ pub(crate) struct ServedDisk {
 
 impl ServedDisk {
     /// Starts a server for the base and the empty image in `dir`. Also returns the served file.
-    pub(super) fn start(dir: &Path) -> io::Result<(Self, File)> {
+    pub(crate) fn start(dir: &Path) -> io::Result<(Self, File)> {
         let (device, mount) = mount_file()?;
         let log = File::create(dir.join(LOG))?;
         flock(&log, FlockOperation::NonBlockingLockExclusive)?;
@@ -61,7 +64,7 @@ impl ServedDisk {
         name_descriptor(&self.dir).join(name)
     }
 
-    pub(super) fn open_base(&self) -> Result<BaseFile> {
+    pub(crate) fn open_base(&self) -> Result<BaseFile> {
         let file = File::options().read(true).write(true).open(self.path(BASE));
         file.and_then(BaseFile::open)
             .context("opening the base of a disk")
@@ -103,7 +106,8 @@ impl ServedDisk {
     pub(super) fn probe(&self) -> io::Result<()> {
         #[repr(align(4096))]
         struct Block([u8; 4096]);
-        let device = Disk::new(&self.path(".")).find_device()?;
+        let of_disk = |_| Disk::new(&self.path(".")).find_device();
+        let device = fs::read_link(self.path(DEVICE_LINK)).or_else(of_disk)?;
         let device = File::options()
             .read(true)
             .custom_flags(libc::O_DIRECT)
@@ -116,7 +120,7 @@ impl ServedDisk {
         let _ = fs::remove_file(self.path(BASE));
     }
 
-    pub(super) fn is_in_use(&self) -> bool {
+    pub(crate) fn is_in_use(&self) -> bool {
         self.find_failure().is_none() && self.path(BASE).exists()
     }
 }

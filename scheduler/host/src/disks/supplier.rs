@@ -1,5 +1,6 @@
-//! Fetches the contents that served disks lack: at once those that a server asks for or a read list
-//! names, then their neighbours, and the rest in the background. `computed.rs` starts this.
+//! Fetches the contents that served disks and images lack: at once those that a server asks for or
+//! a read list names, then their neighbours, and the rest in the background. `computed.rs` and
+//! `images/served.rs` start this.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -41,9 +42,21 @@ const YIELD_TIME: Duration = Duration::from_millis(100);
 const MAX_YIELDS: usize = 10;
 const MAX_SUSPECTS: usize = 1 << 16;
 
+/// The ways in which the base of an image differs from that of a disk.
+pub(crate) trait ImageBase: Send + Sync {
+    /// Fetches sorted pieces. Blocks.
+    fn fetch_pieces(&self, base: &BaseFile, pieces: &[u64]) -> Result<()>;
+
+    /// Whether the pieces that no program reads are fetched too.
+    fn wants_all(&self) -> bool;
+
+    fn note_complete(&self);
+}
+
 /// A base that one or more disks use.
-pub(super) struct Base {
+pub(crate) struct Base {
     pub(super) file: BaseFile,
+    image: Option<Box<dyn ImageBase>>,
     /// The space for its missing contents.
     space: Mutex<Option<Promise>>,
     /// Held during fetches for a server, so that forks fetch a piece once.
@@ -60,13 +73,29 @@ impl Base {
         space: Option<Promise>,
         first_reads: Option<FirstReads>,
     ) -> Arc<Self> {
+        Arc::new(Self::build(file, space, first_reads))
+    }
+
+    pub(crate) fn for_image(
+        file: BaseFile,
+        first_reads: FirstReads,
+        image: impl ImageBase + 'static,
+    ) -> Arc<Self> {
         Arc::new(Self {
+            image: Some(Box::new(image)),
+            ..Self::build(file, None, Some(first_reads))
+        })
+    }
+
+    fn build(file: BaseFile, space: Option<Promise>, first_reads: Option<FirstReads>) -> Self {
+        Self {
             file,
+            image: None,
             space: Mutex::new(space),
             urgent: Semaphore::new(1),
             first_reads,
             has_listed: OnceCell::new(),
-        })
+        }
     }
 
     /// Opens the base of a disk of an earlier daemon, unless it is `known` by its inode.
@@ -126,7 +155,7 @@ impl Supplier {
     }
 
     /// Supplies a disk as long as it is in use, and keeps `companion` for that time.
-    pub(super) fn supply(
+    pub(crate) fn supply(
         self: &Arc<Self>,
         disk: ServedDisk,
         base: Arc<Base>,
@@ -164,7 +193,7 @@ impl Supplier {
     }
 
     /// Tells whether a base may still need a chunk that the store could not give. Blocks.
-    pub(super) fn suspects_base(&self, base: &BaseFile) -> bool {
+    pub(crate) fn suspects_base(&self, base: &BaseFile) -> bool {
         let suspects = self.suspects.lock().clone();
         !suspects.is_empty() && !base.list_needy(&suspects).is_ok_and(|all| all.is_empty())
     }
@@ -187,7 +216,7 @@ impl Supplier {
             }
             pieces = base.list_needy(&dropped).context("reading a base")?;
         }
-        self.fetch(&base, &pieces).map(drop)
+        self.fetch(&Base::new(base, None, None), &pieces).map(drop)
     }
 
     async fn answer_server(self: &Arc<Self>, base: &Arc<Base>, listener: UnixListener) {
@@ -245,6 +274,9 @@ impl Supplier {
         base.has_listed
             .get_or_init(|| self.fetch_listed(base))
             .await;
+        if base.image.as_ref().is_some_and(|image| !image.wants_all()) {
+            return;
+        }
         tokio::time::sleep(HEAD_START).await;
         let mut pause = HEAD_START;
         for first in (0..base.file.count_pieces()).step_by(BATCH_PIECES) {
@@ -258,6 +290,11 @@ impl Supplier {
             }
         }
         base.space.lock().take();
+        // The loop goes past the pieces that the store has lost.
+        let is_whole = || (base.file.list_missing(0..u64::MAX)).is_ok_and(|left| left.is_empty());
+        if let Some(image) = base.image.as_ref().filter(|_| is_whole()) {
+            image.note_complete();
+        }
     }
 
     /// All disks of the host together fetch in the background for at most half of the time.
@@ -279,20 +316,24 @@ impl Supplier {
 
     async fn fetch_on_thread(self: &Arc<Self>, base: &Arc<Base>, pieces: Vec<u64>) -> Result<bool> {
         let (this, base) = (self.clone(), base.clone());
-        tasks::spawn_blocking(move || this.fetch(&base.file, &pieces)).await?
+        tasks::spawn_blocking(move || this.fetch(&base, &pieces)).await?
     }
 
     /// Fetches sorted pieces. Returns false if the store has lost some. The others arrive even so.
-    fn fetch(&self, base: &BaseFile, pieces: &[u64]) -> Result<bool> {
+    fn fetch(&self, base: &Base, pieces: &[u64]) -> Result<bool> {
         let (mut source, mut is_whole) = (self.store.fetcher(), true);
         for batch in pieces.chunks(BATCH_PIECES) {
-            let fetched = base.fetch(batch.iter().copied(), &mut source);
-            match (fetched.map_err(|e| restore_error(&e)), batch) {
+            let fetched = match &base.image {
+                Some(image) => image.fetch_pieces(&base.file, batch),
+                None => (base.file.fetch(batch.iter().copied(), &mut source))
+                    .map_err(|e| restore_error(&e)),
+            };
+            match (fetched, batch) {
                 (Ok(()), _) => {}
                 (Err(e), _) if e.kind != ErrorKind::Corruption => return Err(e),
                 (Err(e), [piece]) => {
                     tracing::error!(error = %e, "the store has lost a part of a sandbox's files");
-                    self.add_suspects(base.list_chunks(*piece).context("reading a base")?);
+                    self.add_suspects(base.file.list_chunks(*piece).context("reading a base")?);
                     is_whole = false;
                 }
                 (Err(_), _) => {

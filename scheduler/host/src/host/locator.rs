@@ -241,6 +241,9 @@ impl Locator<'_> {
             let _ = tokio::time::timeout(REFRESH_TIME, sandbox.in_store(self.store).load_record())
                 .await;
         }
+        if self.membership.is_some() && sandbox.state() == SandboxState::Dead {
+            let _ = tokio::time::timeout(REFRESH_TIME, self.refresh_stopped(&sandbox)).await;
+        }
         let mut info = self.sandboxes.describe(&sandbox);
         if let Some(membership) = self.membership
             && info.state == SandboxState::Dead

@@ -26,9 +26,6 @@ const IMPORT_PREFIX: &str = "import-";
 const FETCH_PREFIX: &str = "fetch-";
 /// The file with the id of the boot that made an image, or that last checked the pool.
 const BOOT: &str = "boot";
-/// A further image finds this part of the file system free, or at least so many bytes.
-const FREE_PART: u64 = 3;
-const MAX_FREE_BYTES: u64 = 32 << 30;
 
 /// The ways to keep an image on a host, the best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,10 +34,19 @@ pub(crate) enum ImageForm {
     Lazy,
     /// An EROFS with the metadata. Equal contents lie on the host once.
     Shared,
+    /// As `Whole`, but a server shows it while its contents arrive.
+    Served,
     /// An EROFS with all contents.
     Whole,
     /// A directory. Its inode numbers differ between hosts.
     Unpacked,
+}
+
+impl ImageForm {
+    /// Returns whether a sandbox starts before the contents have arrived.
+    pub(crate) fn is_lazy(self) -> bool {
+        matches!(self, Self::Lazy | Self::Served)
+    }
 }
 
 /// A step that an image has reached, kept as an empty file.
@@ -71,6 +77,10 @@ pub(crate) struct ImageDir(pub(crate) PathBuf);
 impl ImageDir {
     pub(crate) fn erofs(&self) -> PathBuf {
         self.0.join("image.erofs")
+    }
+
+    pub(crate) fn is_served(&self) -> bool {
+        self.0.extension().is_some_and(|form| form == "served")
     }
 
     /// The root of an unpacked image.
@@ -154,6 +164,7 @@ impl ImageDirs {
             boot_id: read_boot_id().unwrap_or_default(),
             images,
         };
+        let mut has_removed = false;
         for name in dirs.list_names()? {
             let dir = ImageDir(dirs.images.join(&name));
             let is_valid = dir.has(Mark::Synced) || dirs.is_of_this_boot(&dir.0);
@@ -162,9 +173,10 @@ impl ImageDirs {
             } else if name.starts_with(FETCH_PREFIX) || parse_name(&name).is_some() && !is_valid {
                 // Not later: its links would keep doubtful contents in the pool.
                 remove_tree(&dir.0)?;
+                has_removed = true;
             }
         }
-        if dirs.pool.exists() && !dirs.is_of_this_boot(&dirs.pool) {
+        if dirs.pool.exists() && (has_removed || !dirs.is_of_this_boot(&dirs.pool)) {
             dirs.sweep_pool()?;
         }
         // This fails on a full disk, where the daemon still has to start.
@@ -173,14 +185,6 @@ impl ImageDirs {
             tracing::warn!(error = %e, "cannot prepare the pool of image contents");
         }
         Ok(dirs)
-    }
-
-    /// Returns whether a further image may not fit into the file system of images.
-    pub(crate) fn is_crowded(&self) -> bool {
-        rustix::fs::statvfs(&self.images).is_ok_and(|disk| {
-            let wanted = (disk.f_blocks * disk.f_frsize / FREE_PART).min(MAX_FREE_BYTES);
-            disk.f_bavail * disk.f_frsize < wanted || disk.f_favail < disk.f_files / FREE_PART
-        })
     }
 
     fn is_of_this_boot(&self, dir: &Path) -> bool {
@@ -206,9 +210,11 @@ impl ImageDirs {
     /// Names the directory of an image, which may be absent.
     pub(crate) fn locate(&self, tree: TreeId, form: ImageForm) -> ImageDir {
         let of_release = self.images.join(tree.to_string());
+        let whole = of_release.with_extension("whole");
         ImageDir(match form {
             ImageForm::Lazy | ImageForm::Shared => of_release.with_extension("shared"),
-            ImageForm::Whole => of_release.with_extension("whole"),
+            ImageForm::Served if !whole.exists() => of_release.with_extension("served"),
+            ImageForm::Served | ImageForm::Whole => whole,
             ImageForm::Unpacked if of_release.exists() => of_release,
             ImageForm::Unpacked => of_release.with_extension("unpacked"),
         })
@@ -236,14 +242,22 @@ impl ImageDirs {
         }
     }
 
-    /// Takes an image from its place at once. Dropping the result deletes its files.
-    pub(crate) fn withdraw(&self, dir: &ImageDir) -> Result<StagingDir> {
+    /// Deletes an image, and those of its contents that no other image has.
+    pub(crate) fn remove(&self, dir: &ImageDir) -> Result<()> {
         let staged = StagingDir::create(&self.images, FETCH_PREFIX)?;
         fs::rename(&dir.0, staged.path()).context(format!("removing {}", dir.0.display()))?;
         // After a crash of the machine, a half deleted image must not have its old name.
         let synced = File::open(&self.images).and_then(|images| images.sync_all());
         synced.context("syncing the directory of images")?;
-        Ok(staged)
+        let contents = fs::read_dir(ImageDir(staged.path().into()).contents());
+        for content in contents.into_iter().flatten().flatten() {
+            let shared = self.pool.join(content.file_name());
+            let _ = fs::remove_file(content.path());
+            if fs::metadata(&shared).is_ok_and(|meta| meta.nlink() == 1) {
+                let _ = fs::remove_file(shared);
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether an image has a content, after taking it from the pool if it is there.
@@ -283,7 +297,7 @@ impl ImageDirs {
     }
 
     /// Deletes the contents that no image has.
-    pub(crate) fn sweep_pool(&self) -> Result<()> {
+    fn sweep_pool(&self) -> Result<()> {
         let sweep = || -> io::Result<()> {
             for entry in fs::read_dir(&self.pool)? {
                 let entry = entry?;

@@ -4,46 +4,38 @@
 //! See `docs/design/75-images.md`.
 
 use std::collections::{BTreeSet, HashMap};
-use std::ffi::OsStr;
-use std::fs::{self, File};
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tidepool_basics::tasks;
-use tidepool_fs::TreeKind;
-use tidepool_fs::erofs::{ImageTree, write_metadata, write_whole};
-use tidepool_fs::restore::{RestoreOptions, restore_tree};
+use tidepool_fs::erofs::ImageTree;
 use tidepool_proto::TreeId;
 use tidepool_proto::image_keys::{ImageKeys, ImageRange, derive_image_key};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::ImageFetch;
 use crate::disks::loop_device::LoopDevice;
+use crate::disks::supplier::Supplier;
 use crate::error::{Context, Result};
+use crate::images::builder::ImageBuilder;
 use crate::images::contents::IncompleteImage;
-use crate::images::dirs::{ImageDir, ImageDirs, ImageForm, Mark};
+use crate::images::dirs::{ImageDir, ImageForm, Mark};
 use crate::images::hook::ImageHook;
+use crate::images::room::{ImageRoom, Space};
+use crate::images::served::{ImageServers, is_serving, list_servers};
 use crate::progress::Reporter;
 use crate::state::state_dir::StagingDir;
-use crate::store::history::restore_error;
-use crate::store::transfer::Store;
 
 /// How long a freeze waits for files that programs are opening. It has a limit of its own too.
 const REQUEST_WAIT: Duration = Duration::from_secs(60);
 
-/// How long an unused image that never becomes complete keeps its hook, its device and its tree.
+/// How long an unused image keeps its loop device, its hook or server, and its background fetch.
 const KEEP_OPEN: Duration = Duration::from_secs(60);
-
-/// Images make room in this order: those that nothing has used for so long.
-const EVICTION_AGES: [Duration; 4] = [
-    Duration::from_secs(3600),
-    Duration::from_secs(300),
-    Duration::from_secs(30),
-    Duration::ZERO,
-];
+/// A server ends a moment after its device. An eviction looks so often, and then spares the image.
+const SERVER_END_POLL: Duration = Duration::from_millis(20);
+const SERVER_END_POLLS: usize = 50;
 
 /// Lists the images of the sandboxes on this host. Returns `None` if the host has ended.
 pub(crate) type ListInUse = Box<dyn Fn() -> Option<BTreeSet<TreeId>> + Send + Sync>;
@@ -51,8 +43,8 @@ pub(crate) type ListInUse = Box<dyn Fn() -> Option<BTreeSet<TreeId>> + Send + Sy
 /// The images on this host.
 pub(crate) struct LocalImages {
     builder: ImageBuilder,
-    /// The images have a file system of their own, which only evictions can relieve.
-    has_own_volume: bool,
+    servers: ImageServers,
+    room: ImageRoom,
     /// Empty until the daemon knows its sandboxes. Locked during an eviction.
     list_in_use: tokio::sync::Mutex<Option<ListInUse>>,
     /// Contents are fetched only when a program opens them.
@@ -70,10 +62,21 @@ struct Slot {
     last_used: Mutex<Instant>,
 }
 
+impl Default for Slot {
+    fn default() -> Self {
+        Self {
+            open: tokio::sync::Mutex::default(),
+            incomplete: Mutex::default(),
+            last_used: Mutex::new(Instant::now()),
+        }
+    }
+}
+
 struct OpenImage {
     dir: ImageDir,
     /// None for an unpacked image.
     device: Option<LoopDevice>,
+    server: Option<PathBuf>,
     _filling: Option<AbortOnDropHandle<()>>,
 }
 
@@ -81,6 +84,8 @@ struct OpenImage {
 pub(crate) struct ImageInUse {
     pub(crate) lower: PathBuf,
     pub(crate) contents: Vec<PathBuf>,
+    /// The directory of the server that shows a served image.
+    pub(crate) server: Option<PathBuf>,
     slot: Arc<Slot>,
     _hook: Option<Arc<ImageHook>>,
 }
@@ -92,23 +97,28 @@ impl Drop for ImageInUse {
 }
 
 impl LocalImages {
-    pub(crate) fn new(
-        store: Store,
-        dirs: ImageDirs,
-        form: ImageForm,
+    pub(super) fn new(
+        builder: ImageBuilder,
+        room: ImageRoom,
+        supplier: Arc<Supplier>,
         fetch: ImageFetch,
-        has_own_volume: bool,
     ) -> Self {
-        let mut keys = ImageKeys::default();
-        for (tree, _) in dirs.list().unwrap_or_default() {
-            keys.insert(derive_image_key(tree));
+        let (mut keys, mut images) = (ImageKeys::default(), builder.dirs.list().unwrap_or_default());
+        for (tree, _) in &images {
+            keys.insert(derive_image_key(*tree));
         }
+        let slots = images.iter().map(|(tree, _)| (*tree, Arc::default()));
+        let slots = Mutex::new(slots.collect());
+        let servers = ImageServers::new(builder.store.clone(), supplier, fetch == ImageFetch::All);
+        images.retain(|(_, dir)| dir.is_served());
+        servers.resume(images);
         Self {
-            is_on_demand: fetch == ImageFetch::Used && form == ImageForm::Lazy,
-            builder: ImageBuilder { store, dirs, form },
-            has_own_volume,
+            is_on_demand: fetch == ImageFetch::Used && builder.form.is_lazy(),
+            builder,
+            servers,
+            room,
             list_in_use: tokio::sync::Mutex::default(),
-            slots: Mutex::default(),
+            slots,
             keys: Mutex::new(keys),
         }
     }
@@ -128,27 +138,22 @@ impl LocalImages {
     }
 
     fn find_slot(&self, tree: TreeId) -> Arc<Slot> {
-        let new = || Slot {
-            open: tokio::sync::Mutex::default(),
-            incomplete: Mutex::default(),
-            last_used: Mutex::new(Instant::now()),
-        };
-        let mut slots = self.slots.lock();
-        slots.entry(tree).or_insert_with(|| new().into()).clone()
+        self.slots.lock().entry(tree).or_default().clone()
     }
 
-    /// Makes an image usable. In the lazy form, its contents may still be on their way.
+    /// Makes an image usable. In the lazy and the served form, its contents may still be on their way.
     pub(crate) async fn open(&self, tree: TreeId, report: &Reporter) -> Result<ImageInUse> {
         let slot = self.find_slot(tree);
         let mut open = slot.open.lock().await;
+        // The sandboxes of a server that has failed are being ended, and start with a new server.
+        open.take_if(|image| image.server.as_ref().is_some_and(|own| !is_serving(own)));
         let image = match &mut *open {
             Some(image) => image,
             closed => {
                 report.progress("fetching the image", 0, None);
-                Box::pin(self.make_room()).await;
                 let key = derive_image_key(tree);
                 self.keys.lock().insert(key);
-                let opened = self.open_dir(tree, self.form(), &slot).await;
+                let opened = Box::pin(self.open_dir(tree, &slot)).await;
                 let opened = opened.inspect_err(|_| self.keys.lock().remove(key));
                 closed.insert(opened.context("fetching the image")?)
             }
@@ -168,39 +173,57 @@ impl LocalImages {
         let contents = match (&hook, self.form()) {
             (Some(hook), _) => hook.surround(dir),
             (None, ImageForm::Lazy | ImageForm::Shared) => vec![dir.contents()],
-            (None, ImageForm::Whole | ImageForm::Unpacked) => Vec::new(),
+            (None, ImageForm::Served | ImageForm::Whole | ImageForm::Unpacked) => Vec::new(),
         };
         Ok(ImageInUse {
             lower: device.map_or_else(|| dir.rootfs(), |device| device.path.clone()),
             contents,
+            server: image.server.clone(),
             slot: slot.clone(),
             _hook: hook,
         })
     }
 
-    async fn open_dir(&self, tree: TreeId, form: ImageForm, slot: &Slot) -> Result<OpenImage> {
-        let (builder, dir) = (self.builder.clone(), self.builder.dirs.locate(tree, form));
-        let opened = tasks::spawn_blocking(move || -> Result<_> {
-            let mut loaded = None;
-            dir.unmark(Mark::Closed)?;
-            if !dir.0.exists() {
-                loaded = builder.build(tree, None)?;
-            } else if dir.has(Mark::Complete) && !dir.has(Mark::Synced) {
-                dir.sync_later();
+    async fn open_dir(&self, tree: TreeId, slot: &Slot) -> Result<OpenImage> {
+        let (form, dir) = (self.form(), self.builder.dirs.locate(tree, self.form()));
+        let mut loaded = None;
+        if !dir.0.exists() {
+            loaded = Some(self.build_image(tree, None).await?);
+        } else if dir.has(Mark::Complete) && !dir.has(Mark::Synced) {
+            dir.sync_later();
+        }
+        let (servers, own) = (self.servers.clone(), dir.clone());
+        let attached = tasks::spawn_blocking(move || -> Result<_> {
+            own.unmark(Mark::Closed)?;
+            if own.is_served() {
+                return (servers.open(tree, &own)).map(|(device, server)| (Some(device), server));
             }
-            let device = (form != ImageForm::Unpacked).then(|| dir.erofs());
-            let device = device
-                .map(|file| LoopDevice::attach_image(&file))
-                .transpose();
-            Ok((device.context("making a loop device")?, loaded, dir))
+            let file = (form != ImageForm::Unpacked).then(|| own.erofs());
+            let device = file.map(|file| LoopDevice::attach_image(&file)).transpose();
+            Ok((device.context("making a loop device")?, None))
         });
-        let (device, loaded, dir) = opened.await??;
+        let (device, server) = attached.await??;
         let filling = self.start_filling(tree, &dir, loaded, slot).await?;
         Ok(OpenImage {
             dir,
             device,
+            server,
             _filling: filling,
         })
+    }
+
+    /// Makes room for an image, and then its directory. Returns its tree.
+    async fn build_image(&self, tree: TreeId, import: Option<StagingDir>) -> Result<ImageTree> {
+        let builder = self.builder.clone();
+        let loaded = tasks::spawn_blocking(move || builder.load(tree)).await??;
+        let _coming = (self.room).announce(Space::of_image(&loaded, self.form(), self.is_on_demand));
+        self.make_room().await;
+        let builder = self.builder.clone();
+        let build = move || {
+            let root = (import.as_ref()).map(|import| ImageDir(import.path().into()).rootfs());
+            builder.build(&loaded, root.as_deref()).map(|()| loaded)
+        };
+        tasks::spawn_blocking(build).await?
     }
 
     /// Starts to serve and to fetch the contents of an image, unless it is complete.
@@ -211,7 +234,7 @@ impl LocalImages {
         loaded: Option<ImageTree>,
         slot: &Slot,
     ) -> Result<Option<AbortOnDropHandle<()>>> {
-        if dir.has(Mark::Complete) {
+        if dir.has(Mark::Complete) || dir.is_served() {
             return Ok(None);
         }
         let builder = self.builder.clone();
@@ -234,16 +257,18 @@ impl LocalImages {
         if self.is_on_demand {
             return Ok(tasks::spawn_blocking(move || drop(import)).await?);
         }
-        let (slot, builder) = (self.find_slot(tree), self.builder.clone());
+        let (slot, dir) = (self.find_slot(tree), self.builder.dirs.locate(tree, self.form()));
         let _open = slot.open.lock().await;
         *slot.last_used.lock() = Instant::now();
-        let kept = tasks::spawn_blocking(move || -> Result<()> {
-            if !builder.dirs.locate(tree, builder.form).0.exists() {
-                builder.build(tree, Some(&ImageDir(import.path().into()).rootfs()))?;
-            }
-            Ok(())
-        });
-        kept.await??;
+        if dir.0.exists() {
+            return Ok(tasks::spawn_blocking(move || drop(import)).await?);
+        }
+        let (loaded, servers) = (self.build_image(tree, Some(import)).await?, self.servers.clone());
+        let fill = move || {
+            drop(loaded);
+            dir.is_served().then(|| servers.fetch_all(&dir)).transpose()
+        };
+        tasks::spawn_blocking(fill).await??;
         self.keys.lock().insert(derive_image_key(tree));
         Ok(())
     }
@@ -251,7 +276,7 @@ impl LocalImages {
     /// Takes over the incomplete images of an earlier daemon. Programs may be waiting for them.
     pub(crate) async fn resume_incomplete(&self) -> Result<()> {
         let mut images = self.builder.dirs.list()?;
-        images.retain(|(_, dir)| !dir.has(Mark::Complete) && !dir.has(Mark::Closed));
+        images.retain(|(_, dir)| !dir.has(Mark::Complete) && !dir.has(Mark::Closed) && !dir.is_served());
         let resumed = images.into_iter().map(|(tree, dir)| async move {
             let slot = self.find_slot(tree);
             let mut open = slot.open.lock().await;
@@ -263,7 +288,7 @@ impl LocalImages {
                 let filling = self.start_filling(tree, &dir, None, &slot).await?;
                 drop(filling.map(AbortOnDropHandle::detach));
             } else if open.is_none() {
-                *open = Some(self.open_dir(tree, self.form(), &slot).await?);
+                *open = Some(self.open_dir(tree, &slot).await?);
             }
             Ok(())
         });
@@ -275,7 +300,8 @@ impl LocalImages {
 
     /// Waits for the files of an image that programs are opening. They would delay a freeze.
     pub(crate) async fn wait_for_requests(&self, tree: TreeId) {
-        let incomplete = self.find_slot(tree).incomplete.lock().upgrade();
+        let slot = self.slots.lock().get(&tree).cloned();
+        let incomplete = slot.and_then(|slot| slot.incomplete.lock().upgrade());
         if let Some(image) = incomplete {
             let _ = tokio::time::timeout(REQUEST_WAIT, image.wait_for_requests()).await;
         }
@@ -286,28 +312,27 @@ impl LocalImages {
         *self.list_in_use.lock().await = Some(list_in_use);
     }
 
-    /// Evicts unused images, the oldest first, while the images' own file system is crowded.
+    /// Evicts unused images one by one, the oldest first, while the disk is crowded.
     pub(crate) async fn make_room(&self) {
-        for age in EVICTION_AGES {
-            if !self.has_own_volume || !self.builder.dirs.is_crowded() {
-                return;
-            }
-            if let Err(e) = self.evict_unused(age).await {
-                tracing::warn!(error = %e, "cannot evict an unused image");
-            }
+        if self.room.is_crowded()
+            && let Err(e) = self.evict_unused(None).await
+        {
+            tracing::warn!(error = %e, "cannot evict an unused image");
         }
     }
 
-    /// Removes the images that nothing has used for `keep`, and closes incomplete ones sooner.
-    pub(crate) async fn evict_unused(&self, keep: Duration) -> Result<()> {
+    /// Evicts the images that nothing has used for `keep`, and as many more as the disk needs.
+    /// Closes other unused images.
+    pub(crate) async fn evict_unused(&self, keep: Option<Duration>) -> Result<()> {
         let list_in_use = self.list_in_use.lock().await;
         // A sandbox that the list misses has held its image since this moment or later.
         let listed_at = Instant::now();
         let Some(in_use) = list_in_use.as_ref().and_then(|list| list()) else {
             return Ok(());
         };
-        let mut has_evicted = false;
-        for (tree, dir) in self.builder.dirs.list()? {
+        let mut images = self.builder.dirs.list()?;
+        images.sort_by_cached_key(|(tree, _)| *self.find_slot(*tree).last_used.lock());
+        for (tree, dir) in images {
             let slot = self.find_slot(tree);
             if in_use.contains(&tree) {
                 *slot.last_used.lock() = Instant::now();
@@ -318,92 +343,48 @@ impl LocalImages {
             };
             // The table holds the slot once, and this function too.
             let is_unused_for =
-                |time| Arc::strong_count(&slot) <= 2 && *slot.last_used.lock() + time < listed_at;
-            if !is_unused_for(keep) {
-                if self.is_on_demand && is_unused_for(KEEP_OPEN) && open.take().is_some() {
-                    dir.mark(Mark::Closed)?;
-                }
-                continue;
+                |time| Arc::strong_count(&slot) <= 2 && *slot.last_used.lock() + time <= listed_at;
+            let is_needless = is_unused_for(Duration::ZERO) && self.room.is_crowded();
+            if is_needless || keep.is_some_and(is_unused_for) {
+                *open = None;
+                *slot.incomplete.lock() = Weak::new();
+                self.evict_image(tree, dir).await?;
+            } else if is_unused_for(KEEP_OPEN) && open.take().is_some() {
+                dir.mark(Mark::Closed)?;
             }
-            *open = None;
-            *slot.incomplete.lock() = Weak::new();
-            let dirs = self.builder.dirs.clone();
-            let withdrawn = tasks::spawn_blocking(move || dirs.withdraw(&dir)).await??;
-            self.keys.lock().remove(derive_image_key(tree));
-            drop(open);
-            tasks::spawn_blocking(move || drop(withdrawn)).await?;
-            tracing::info!(image = %tree, "evicted an unused image");
-            has_evicted = true;
         }
-        if has_evicted {
-            let dirs = self.builder.dirs.clone();
-            tasks::spawn_blocking(move || dirs.sweep_pool()).await??;
+        self.forget_slots()
+    }
+
+    async fn evict_image(&self, tree: TreeId, dir: ImageDir) -> Result<()> {
+        let mut polls = 0..SERVER_END_POLLS;
+        while list_servers(&dir).iter().any(|server| is_serving(server)) {
+            if polls.next().is_none() {
+                return Ok(());
+            }
+            tokio::time::sleep(SERVER_END_POLL).await;
         }
+        let (dirs, servers) = (self.builder.dirs.clone(), self.servers.clone());
+        let evict = move || {
+            if dir.is_served() {
+                servers.forget_image(&dir);
+            }
+            dirs.remove(&dir)
+        };
+        tasks::spawn_blocking(evict).await??;
+        self.keys.lock().remove(derive_image_key(tree));
+        self.room.disk.note_freed_space();
+        tracing::info!(image = %tree, "evicted an unused image");
         Ok(())
     }
-}
 
-/// Makes the directories of images. Its functions block.
-#[derive(Clone)]
-struct ImageBuilder {
-    store: Store,
-    dirs: ImageDirs,
-    form: ImageForm,
-}
-
-impl ImageBuilder {
-    fn load(&self, tree: TreeId) -> Result<ImageTree> {
-        ImageTree::load(tree, &mut self.store.fetcher()).map_err(|e| restore_error(&e))
-    }
-
-    /// Makes an image, with the files of its `import` if there is one. Returns its tree if it still
-    /// lacks contents.
-    fn build(&self, tree: TreeId, import: Option<&Path>) -> Result<Option<ImageTree>> {
-        let (staged, dir) = self.dirs.stage()?;
-        let mut source = self.store.fetcher();
-        let create = || File::create(dir.erofs()).context("making the image's file");
-        let mut incomplete = None;
-        match (self.form, import) {
-            (ImageForm::Unpacked, Some(import)) => {
-                fs::rename(import, dir.rootfs()).context("moving the unpacked image")?;
-            }
-            (ImageForm::Unpacked, None) => {
-                let options = RestoreOptions {
-                    kind: TreeKind::Image,
-                    ..RestoreOptions::default()
-                };
-                restore_tree(tree, &dir.rootfs(), &mut source, options)
-                    .map_err(|e| restore_error(&e))?;
-            }
-            (ImageForm::Whole, _) => write_whole(&self.load(tree)?, &create()?, &mut source)
-                .map_err(|e| restore_error(&e))?,
-            (ImageForm::Lazy | ImageForm::Shared, _) => {
-                let loaded = self.load(tree)?;
-                write_metadata(&loaded, &create()?).map_err(|e| restore_error(&e))?;
-                let is_complete =
-                    import.is_some_and(|root| self.move_contents(&loaded, root, &dir));
-                incomplete = (!is_complete).then_some(loaded);
-            }
-        }
-        if incomplete.is_none() {
-            dir.mark(Mark::Complete)?;
-        }
-        let place = self.dirs.locate(tree, self.form);
-        self.dirs.place(staged, &place)?;
-        if place.has(Mark::Complete) {
-            place.sync_later();
-        }
-        Ok(incomplete)
-    }
-
-    /// Takes the contents from an import. Returns false if some could not be, such as those with
-    /// too long a path.
-    fn move_contents(&self, tree: &ImageTree, import: &Path, dir: &ImageDir) -> bool {
-        let missing = tree.contents().iter().filter(|content| {
-            let path = import.join(OsStr::from_bytes(&tree.find_path(content)));
-            !self.dirs.share_content(dir, &content.name)
-                && self.dirs.move_content(dir, &content.name, &path).is_err()
+    /// Forgets the images that are not on the disk, and that no task is making.
+    fn forget_slots(&self) -> Result<()> {
+        let present = BTreeSet::from_iter(self.builder.dirs.list()?.into_iter().map(|own| own.0));
+        let is_open = |slot: &Slot| slot.open.try_lock().map_or(true, |open| open.is_some());
+        self.slots.lock().retain(|tree, slot| {
+            present.contains(tree) || Arc::strong_count(slot) > 1 || is_open(slot)
         });
-        missing.count() == 0
+        Ok(())
     }
 }

@@ -1,7 +1,11 @@
 //! Images. The API imports, pulls, names and removes them in the store ([`records`], [`pulls`],
 //! [`layers`]). [`local`] brings them to this host, in the form that [`trial`] has chosen.
 
+mod builder;
 mod contents;
+mod held_chunks;
+mod room;
+mod served;
 pub(crate) mod dirs;
 mod fuse;
 pub mod hook;

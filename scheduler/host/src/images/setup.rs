@@ -6,7 +6,9 @@ use tidepool_image_registry::RegistrySettings;
 use tidepool_runtime::Shortcuts;
 
 use crate::config::ImageFetch;
-use crate::disks::trash::Trash;
+use crate::disks::Disks;
+use crate::images::builder::ImageBuilder;
+use crate::images::room::ImageRoom;
 use crate::error::Result;
 use crate::images::Images;
 use crate::images::dirs::ImageDirs;
@@ -22,16 +24,27 @@ pub(crate) fn open_images(
     shortcuts: &Shortcuts,
     state: &StateDir,
     (store, teams): (&Store, &Arc<Teams>),
-    trash: &Trash,
+    disks: &Disks,
 ) -> Result<Images> {
-    let dirs = ImageDirs::open(state.images(), trash)?;
+    let dirs = ImageDirs::open(state.images(), &disks.trash)?;
     let form = choose_image_form(shortcuts);
     // An image stays on the host, so its chunks would only crowd the cache.
     let uncached = Store {
         cache: None,
         ..store.clone()
     };
-    let local = LocalImages::new(uncached, dirs, form, fetch, state.has_image_volume);
+    let builder = ImageBuilder {
+        store: uncached,
+        dirs,
+        form,
+    };
+    let room = ImageRoom {
+        images: state.images(),
+        disk: disks.space.clone(),
+        has_own_volume: state.has_image_volume,
+        coming: Default::default(),
+    };
+    let local = LocalImages::new(builder, room, disks.computed.supplier.clone(), fetch);
     let downloads = state.root().join("downloads");
     Ok(Images::new(
         store.clone(),

@@ -13,6 +13,7 @@ use tidepool_fs::{CaptureOptions, ChunkSink, ChunkSource, SinkError, SourceError
 use tidepool_proto::{ChunkName, DomainKey};
 use tidepool_runtime::{Shortcut, Shortcuts};
 
+use crate::disks::server::mount_file;
 use crate::disks::detached_mount::DetachedMount;
 use crate::disks::loop_device::LoopDevice;
 use crate::error::{Context, HostError, Result, chain};
@@ -26,28 +27,31 @@ const CONTENT: [u8; 5000] = [7; 5000];
 /// File capabilities are such attributes, and a kernel's EROFS may be built without them.
 const XATTR: &str = "security.tidepool";
 
-/// Proves the shortcuts of images, each of which builds on the one before. Returns the best form.
+/// Proves the shortcuts of images, and returns the best form.
 pub(crate) fn choose_image_form(shortcuts: &Shortcuts) -> ImageForm {
-    let (mut best, mut lacking) = (ImageForm::Unpacked, None);
-    for (shortcut, form) in [
-        (Shortcut::ErofsImages, ImageForm::Whole),
-        (Shortcut::SharedContents, ImageForm::Shared),
-        (Shortcut::LazyImages, ImageForm::Lazy),
-    ] {
-        let trial = || match lacking {
-            Some(needed) => Err(format!("it needs {needed}")),
-            None => try_form(form).map_err(|e| e.to_string()),
-        };
-        if shortcuts.prove(shortcut, trial) {
-            best = form;
-        } else {
-            lacking = lacking.or(Some(shortcut));
-        }
+    let try_out = |form| try_form(form).map_err(|e| e.to_string());
+    let has_erofs = shortcuts.prove(Shortcut::ErofsImages, || try_out(ImageForm::Whole));
+    let prove = |shortcut, form| {
+        shortcuts.prove(shortcut, || match has_erofs {
+            true => try_out(form),
+            false => Err(format!("it needs {}", Shortcut::ErofsImages)),
+        })
+    };
+    let (lazy, plain) = match prove(Shortcut::SharedContents, ImageForm::Shared) {
+        true => (ImageForm::Lazy, ImageForm::Shared),
+        false if has_erofs => (ImageForm::Served, ImageForm::Whole),
+        false => (ImageForm::Served, ImageForm::Unpacked),
+    };
+    match prove(Shortcut::LazyImages, lazy) {
+        true => lazy,
+        false => plain,
     }
-    best
 }
 
 fn try_form(form: ImageForm) -> Result<()> {
+    if form == ImageForm::Served {
+        return mount_file().map(drop).context("using /dev/fuse");
+    }
     // In memory, so that a full disk does not decide the form.
     let memory = DetachedMount::new("tmpfs", &[]).context("mounting a tmpfs")?;
     let dir = ImageDir(memory.path());

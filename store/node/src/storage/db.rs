@@ -102,7 +102,9 @@ fn table_options(cache: &Cache) -> Options {
     block.set_pin_l0_filter_and_index_blocks_in_cache(true);
     block.set_bloom_filter(10.0, false);
     block.set_format_version(5);
-    let mut options = Options::default();
+    // After each new range deletion, RocksDB sorts all unflushed ones again.
+    let limited = Options::default().get_options_from_string("memtable_max_range_deletions=1000");
+    let mut options = limited.expect("RocksDB has this option");
     options.set_block_based_table_factory(&block);
     options.set_compression_type(DBCompressionType::None);
     options.set_write_buffer_size(32 << 20);

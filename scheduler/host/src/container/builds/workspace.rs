@@ -10,7 +10,7 @@ use tidepool_runtime::{Layers, SandboxName};
 
 use crate::backend::BUILD_PREFIX;
 use crate::container::host::ContainerHost;
-use crate::disks::failures::probe_disk;
+use crate::disks::failures::{link_image_server, probe_disk};
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::disks::trash::remove_tree;
 use crate::error::{Context, Result};
@@ -50,6 +50,7 @@ impl Workspace {
             files: Some(files),
         };
         host.disks.create_disk(&workspace.dir, limit).await?;
+        link_image_server(&workspace.dir.0, "", workspace.image.server.as_deref())?;
         host.disks.add_build(&workspace.dir);
         Ok(workspace)
     }

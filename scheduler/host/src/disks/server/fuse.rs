@@ -21,7 +21,7 @@ pub(super) const MAX_BYTES: usize = 512 << 10;
 pub(super) const MAX_REQUESTS: usize = 256;
 
 /// Returns an open `/dev/fuse`, and the mount of the file that it has to serve.
-pub(in crate::disks) fn mount_file() -> io::Result<(File, DetachedMount)> {
+pub(crate) fn mount_file() -> io::Result<(File, DetachedMount)> {
     let device = File::options().read(true).write(true).open("/dev/fuse")?;
     let (descriptor, max_read) = (device.as_raw_fd().to_string(), MAX_BYTES.to_string());
     let options = [

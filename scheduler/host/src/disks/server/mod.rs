@@ -6,7 +6,7 @@
 //!
 //! | inherited | meaning |
 //! |---|---|
-//! | working directory | that of the sandbox |
+//! | working directory | that of the sandbox, or one in the directory of an image |
 //! | standard input | `/dev/fuse` |
 //! | standard output | the memory that all servers of the disk share |
 //! | standard error | [`LOG`], which is locked as long as one of them lives |
@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 
-pub(super) use self::fuse::mount_file;
+pub(crate) use self::fuse::mount_file;
 use self::requests::Server;
 pub(super) use self::requests::{LOST, SOCKET};
 use self::sectors::Sectors;

@@ -10,6 +10,8 @@ use tidepool_store_backup::READ_LIST_ROWS;
 const LIFETIME_MS: u64 = 7 * 24 * 3600 * 1000;
 /// The most parts that hosts fetch ahead for one tree, in bytes.
 const MAX_BYTES: u64 = 256 << 20;
+/// Of 50,000 images, two thirds have a row of their own.
+const IMAGE_ROWS: u32 = 1 << 17;
 const BATCH_BYTES: u64 = 4 << 20;
 const BATCH_PARTS: usize = 128;
 
@@ -18,6 +20,8 @@ const BATCH_PARTS: usize = 128;
 pub(crate) enum Subject {
     /// The parts are positions among the contents of an image.
     Image,
+    /// The parts are the pieces of a served image.
+    ServedImage,
     /// The parts are the pieces of a served disk.
     Disk,
     /// The parts are positions among the packs that a lazy restore leaves out.
@@ -27,7 +31,7 @@ pub(crate) enum Subject {
 impl Subject {
     pub(super) fn label(self) -> &'static str {
         match self {
-            Self::Image => "image",
+            Self::Image | Self::ServedImage => "image",
             Self::Disk => "disk",
             Self::Memory => "memory",
         }
@@ -35,7 +39,7 @@ impl Subject {
 
     pub(super) fn max_parts(self) -> usize {
         match self {
-            Self::Image => 2048,
+            Self::Image | Self::ServedImage => 2048,
             Self::Disk => 8192,
             Self::Memory => 64,
         }
@@ -43,12 +47,13 @@ impl Subject {
 
     /// Trees share a fixed number of rows, so that no list ever has to be removed.
     pub(super) fn name_row(self, tree: TreeId) -> String {
-        let rows = match self {
-            Self::Image => 1024,
-            Self::Disk | Self::Memory => 256,
+        let (kind, rows) = match self {
+            Self::Image => (self.label(), IMAGE_ROWS),
+            Self::ServedImage => ("served-image", IMAGE_ROWS),
+            Self::Disk | Self::Memory => (self.label(), 256),
         };
-        let row = u16::from_le_bytes([tree.0[0], tree.0[1]]) % rows;
-        format!("{READ_LIST_ROWS}{}/{row:04}", self.label())
+        let row = u32::from_le_bytes([tree.0[0], tree.0[1], tree.0[2], 0]) % rows;
+        format!("{READ_LIST_ROWS}{kind}/{row:04}")
     }
 }
 

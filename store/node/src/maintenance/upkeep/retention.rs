@@ -27,6 +27,7 @@ use crate::request_error::RequestError;
 const INTERVAL: Duration = Duration::from_secs(2);
 /// A pause is at least this many times as long as the pass before it.
 const PAUSE_FACTOR: u32 = 20;
+const LONGEST_PAUSE: Duration = Duration::from_secs(300);
 /// While space is plentiful, a checkpoint stays this long after its successor was made.
 pub(super) const MIN_AGE_MS: u64 = 2000;
 
@@ -68,7 +69,7 @@ impl Retainer {
         loop {
             let began = Instant::now();
             let mut result = self.apply_rules(MIN_AGE_MS).await;
-            let pause = (began.elapsed() * PAUSE_FACTOR).max(INTERVAL);
+            let pause = (began.elapsed() * PAUSE_FACTOR).clamp(INTERVAL, LONGEST_PAUSE);
             // A pass that fails has usually waited for a node, and has cost little.
             let pause = if result.is_ok() { pause } else { INTERVAL };
             if let Some(rule) = unset {

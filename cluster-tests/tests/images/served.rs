@@ -1,0 +1,154 @@
+//! Images that arrive on demand without `shared-contents`, as on Linux 6.1, and the room for them.
+
+use std::fs;
+use std::path::PathBuf;
+
+use tidepool_cluster_tests::output::{id_of, stdout_of};
+use tidepool_cluster_tests::{Fleet, TestHost, rootfs, run_command, wait_until};
+
+use super::{list_dir, run};
+use crate::agents::send_request;
+
+const DATA_BYTES: u64 = 24 << 20;
+const CHECK: &str = "cd /; sha256sum --quiet -c data.sum";
+const READER: &str = "setsid sh -c 'while [ ! -e /go ]; do sleep 0.05; done; \
+    sha256sum /data > /part; mv /part /read' >/dev/null 2>&1 &";
+
+/// Returns a fleet whose second host lacks the images `one` and `two`. They differ in a few bytes.
+fn start_stock_host() -> Fleet {
+    let mut fleet = Fleet::new(1);
+    let dir = tempfile::tempdir().unwrap();
+    let (small, root) = (rootfs(), dir.path().join("root"));
+    let [small, root] = [&*small, &root].map(|path| path.to_str().unwrap());
+    let fill = format!("cp -a $0 $1; head -c {DATA_BYTES} /dev/urandom > $1/data");
+    run_command("sh", &["-ec", &fill, small, root]);
+    for name in ["one", "two"] {
+        let change = "cd $0; echo $1 | tee -a data > a-name; sha256sum data > data.sum";
+        run_command("sh", &["-ec", change, root, name]);
+        fleet.host(0).cli(["image", "import", name, root]).json();
+    }
+    fleet.add_host_without_store();
+    let stock = fleet.host_mut(1);
+    stock.stop();
+    stock.add_option("--without-shortcut", "shared-contents");
+    stock.add_option("--image-fetch", "used");
+    stock.start();
+    fleet
+}
+
+fn create(host: &TestHost, name: &str, image: &str) -> String {
+    let request = ["sandbox", "create", name, image, "--host", "host-1"];
+    id_of(&host.cli(request).json())
+}
+
+/// Returns the bytes that the host's machine receives during some work.
+fn count_received(host: &TestHost, work: impl FnOnce()) -> u64 {
+    let read = || -> u64 {
+        let table = fs::read_to_string(format!("/proc/{}/net/dev", host.daemon_pid())).unwrap();
+        let rows = table.lines().filter_map(|line| line.split_once(':'));
+        let rows = rows.filter(|(name, _)| name.trim() != "lo");
+        rows.filter_map(|(_, row)| row.split_whitespace().next()?.parse::<u64>().ok())
+            .sum()
+    };
+    let before = read();
+    work();
+    read() - before
+}
+
+fn list_image_servers(host: &TestHost) -> Vec<String> {
+    let is_own = |dir: PathBuf| dir.starts_with(host.state().join("fs/images"));
+    let all = fs::read_dir("/proc").unwrap().flatten();
+    let own = all.filter(|p| fs::read_link(p.path().join("cwd")).is_ok_and(is_own));
+    own.filter_map(|p| p.file_name().into_string().ok())
+        .collect()
+}
+
+fn wait_for_blocked_read(host: &TestHost, id: &str) {
+    let waits = |pid: &u32| {
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat"));
+        stat.is_ok_and(|stat| stat.contains(") D "))
+    };
+    wait_until("a read waits", || host.processes(id).iter().any(waits));
+}
+
+fn check_reader(host: &TestHost) {
+    let compare = "until [ -e /read ]; do sleep 0.05; done; cut -c-64 /read /data.sum | uniq | wc -l";
+    assert_eq!(run(host, compare), "1\n");
+}
+
+#[test]
+fn host_fetches_what_is_read_and_no_chunk_that_another_image_holds() {
+    let mut fleet = start_stock_host();
+    let stock = fleet.host(1);
+    let at_start = count_received(stock, || {
+        create(stock, "a", "one");
+        run(stock, "sha256sum /a-name");
+    });
+    assert!(at_start < DATA_BYTES / 3, "{at_start}");
+    assert!(count_received(stock, || drop(run(stock, CHECK))) > DATA_BYTES * 3 / 4);
+
+    fleet.host_mut(1).stop();
+    fleet.host_mut(1).start();
+    let stock = fleet.host(1);
+    create(stock, "b", "two");
+    let again = count_received(stock, || drop(stock.exec("b", CHECK)));
+    assert!(again < DATA_BYTES / 10, "{again}");
+    assert_eq!(stdout_of(&stock.exec("b", "cat /a-name")), "two\n");
+}
+
+#[test]
+fn read_waits_for_the_next_daemon_and_a_sandbox_is_restored_after_the_end_of_both_servers() {
+    let mut fleet = start_stock_host();
+    let id = create(fleet.host(1), "a", "one");
+    run(fleet.host(1), READER);
+    let stock = fleet.host_mut(1);
+    stock.kill();
+    stock.touch_inside(&id, "/go");
+    stock.start();
+    check_reader(stock);
+
+    run(stock, "setsid sleep 999 >/dev/null 2>&1 &");
+    let (servers, old) = (list_image_servers(stock).join(" "), stock.processes(&id));
+    run_command("sh", &["-c", "kill -STOP $0; kill -KILL $0", &servers]);
+    wait_until("the sandbox is restored", || {
+        stock.processes(&id).iter().any(|pid| !old.contains(pid))
+            && stock.cli(["sandbox", "show", "a"]).json()["state"] == "running"
+    });
+    run(stock, &format!("{CHECK}; seq 2 | tac"));
+}
+
+#[test]
+fn sandbox_that_is_frozen_within_a_read_goes_on_when_the_store_is_back() {
+    let fleet = start_stock_host();
+    let (store, stock) = (fleet.host(0).daemon_pid().to_string(), fleet.host(1));
+    let id = create(stock, "a", "one");
+    run(stock, READER);
+    run_command("kill", &["-STOP", &store]);
+    stock.touch_inside(&id, "/go");
+    wait_for_blocked_read(stock, &id);
+    wait_until("the lease has ended", || {
+        send_request(stock, "GET /metrics", "").contains("tidepool_host_ready 0")
+    });
+    run_command("kill", &["-CONT", &store]);
+    run(stock, "touch /go");
+    check_reader(stock);
+}
+
+#[test]
+fn unused_images_make_room_for_the_next_one() {
+    let mut host = TestHost::prepare();
+    host.use_own_disk(512);
+    host.add_option("--without-shortcut", "shared-contents");
+    host.add_option("--keep-disk", "32MiB");
+    host.start();
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().to_str().unwrap();
+    for number in 0..12 {
+        let name = format!("task-{number}");
+        run_command("sh", &["-c", "yes $1 | head -c 60M > $0/data", root, &name]);
+        host.cli(["image", "import", &name, root]).json();
+        host.cli(["sandbox", "create", "a", &name]).json();
+        host.cli(["sandbox", "rm", "--forget", "a"]).json();
+    }
+    assert!(list_dir(&host, "fs/images").len() < 8);
+}

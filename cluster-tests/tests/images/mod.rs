@@ -44,7 +44,11 @@ fn remove_late_content(host: &TestHost, image: &str) {
 fn files_of_an_image_have_equal_numbers_in_each_form_of_erofs() {
     let mut host = TestHost::new();
     let shares = check_shortcut(&host, "shared-contents", (6, 16));
-    let (best, plain) = if shares { ("shared", "shared") } else { ("served", "whole") };
+    let (best, plain) = if shares {
+        ("shared", "shared")
+    } else {
+        ("served", "whole")
+    };
     let mut seen = Vec::new();
     for (off, form) in [
         (&[][..], best),

@@ -19,7 +19,7 @@ fn start_stock_host() -> Fleet {
     let mut fleet = Fleet::new(1);
     let dir = tempfile::tempdir().unwrap();
     let (small, root) = (rootfs(), dir.path().join("root"));
-    let [small, root] = [&*small, &root].map(|path| path.to_str().unwrap());
+    let [small, root] = [small, &root].map(|path| path.to_str().unwrap());
     let fill = format!("cp -a $0 $1; head -c {DATA_BYTES} /dev/urandom > $1/data");
     run_command("sh", &["-ec", &fill, small, root]);
     for name in ["one", "two"] {
@@ -72,7 +72,8 @@ fn wait_for_blocked_read(host: &TestHost, id: &str) {
 }
 
 fn check_reader(host: &TestHost) {
-    let compare = "until [ -e /read ]; do sleep 0.05; done; cut -c-64 /read /data.sum | uniq | wc -l";
+    let compare =
+        "until [ -e /read ]; do sleep 0.05; done; cut -c-64 /read /data.sum | uniq | wc -l";
     assert_eq!(run(host, compare), "1\n");
 }
 

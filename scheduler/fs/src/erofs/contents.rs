@@ -8,9 +8,9 @@ use tidepool_proto::recipe::{Recipe, Segment};
 use tidepool_proto::tree::Content;
 
 use super::inodes::{FileContent, ImageTree};
-use crate::ext4::ContentMap;
 use crate::capture::display_path;
 use crate::chunks::{ChunkSource, LoadedChunks, SourceError, load_recipe};
+use crate::ext4::ContentMap;
 use crate::restore::RestoreError;
 
 /// Chunks are fetched when their slices reach one of these limits.

@@ -1,9 +1,9 @@
 //! Encodes an image in the format of the kernel's `fs/erofs/erofs_fs.h`, at the places that
 //! `layout.rs` chose. It uses no feature that Linux 5.15 lacks.
 
-use std::ops::Range;
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
+use std::ops::Range;
 
 use super::contents::{ContentTarget, map_contents, write_contents};
 use super::inodes::{Body, ImageTree, Inode, TRUSTED, push_xattr};
@@ -11,8 +11,8 @@ use super::layout::{
     BLOCK, DIR_ENTRY_BYTES, FIRST_INODE, HOLE_BYTES, Layout, Place, XATTR_HEADER_BYTES,
     split_into_blocks,
 };
-use crate::ext4::BaseFile;
 use crate::chunks::ChunkSource;
+use crate::ext4::BaseFile;
 use crate::restore::RestoreError;
 
 const MAGIC: u32 = 0xE0F5_E1E2;

@@ -3,8 +3,8 @@
 use tidepool_proto::TreeId;
 use tidepool_runtime::{Layers, SandboxSpec};
 
-use crate::disks::failures::link_image_server;
 use crate::container::host::ContainerHost;
+use crate::disks::failures::link_image_server;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{Context, Result};
 use crate::images::local::ImageInUse;

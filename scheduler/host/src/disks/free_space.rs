@@ -367,7 +367,9 @@ impl DiskSpace {
         let mut changes: Vec<_> = shared.iter().zip(rooms).collect();
         let is_squeezing = (changes.iter()).any(|((_, usage), room)| usage.is_squeezed_by(*room));
         self.is_squeezing.store(is_squeezing, Relaxed);
-        let lacking = changes.iter().map(|((_, usage), room)| usage.count_lack(*room));
+        let lacking = changes
+            .iter()
+            .map(|((_, usage), room)| usage.count_lack(*room));
         let lacking: u64 = lacking.sum();
         let wanted = if lacking == 0 { 0 } else { all_free + lacking };
         self.wanted_free.store(wanted, Relaxed);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use parking_lot::RwLock;
 use tidepool_proto::api::{SandboxInfo, SandboxState};
 use tidepool_proto::teams::{is_visible, split_team, strip_team};
-use tidepool_proto::{ErrorKind, SandboxId, TreeId};
+use tidepool_proto::{ErrorKind, SandboxId};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 
@@ -43,8 +43,6 @@ struct Known {
     by_id: BTreeMap<SandboxId, Arc<Sandbox>>,
     /// A name may also belong to sandboxes of whose removal this host has not learned yet.
     names: BTreeSet<(String, SandboxId)>,
-    /// The number of sandboxes of each image.
-    images: BTreeMap<TreeId, usize>,
     /// The number of sandboxes with an idle time of their own.
     sleepers: usize,
 }
@@ -53,9 +51,6 @@ impl Known {
     fn insert(&mut self, sandbox: Arc<Sandbox>) {
         self.remove(sandbox.id);
         self.names.insert((sandbox.record.name.clone(), sandbox.id));
-        for (_, image) in sandbox.record.list_images() {
-            *self.images.entry(image).or_default() += 1;
-        }
         self.sleepers += usize::from(sandbox.record.sleep_after_s.is_some());
         self.by_id.insert(sandbox.id, sandbox);
     }
@@ -66,10 +61,6 @@ impl Known {
         };
         self.names.remove(&(sandbox.record.name.clone(), id));
         self.sleepers -= usize::from(sandbox.record.sleep_after_s.is_some());
-        for (_, image) in sandbox.record.list_images() {
-            self.images.entry(image).and_modify(|count| *count -= 1);
-        }
-        self.images.retain(|_, count| *count > 0);
     }
 
     fn list_named(&self, name: &str) -> Vec<Arc<Sandbox>> {
@@ -147,11 +138,6 @@ impl Registry {
     /// Returns whether any known sandbox has an idle time of its own.
     pub(crate) fn has_sleepers(&self) -> bool {
         self.known.read().sleepers > 0
-    }
-
-    /// Lists the images of all known sandboxes.
-    pub(crate) fn list_images(&self) -> BTreeSet<TreeId> {
-        self.known.read().images.keys().copied().collect()
     }
 
     pub(crate) fn get(&self, id: SandboxId) -> Option<Arc<Sandbox>> {

@@ -120,14 +120,19 @@ mod tests {
 
     impl ChunkSource for EmptyStore {
         fn get(&mut self, names: &[ChunkName]) -> Result<Vec<Vec<u8>>, SourceError> {
-            let missing = names.first().map(|name| SourceError::Missing { name: *name });
+            let missing = names
+                .first()
+                .map(|name| SourceError::Missing { name: *name });
             missing.map_or(Ok(Vec::new()), Err)
         }
     }
 
     #[test]
     fn chunk_is_taken_from_an_image_only_while_its_bytes_have_its_name() {
-        let (key, image) = (DomainKey::new([1; 32]), tempfile::NamedTempFile::new().unwrap());
+        let (key, image) = (
+            DomainKey::new([1; 32]),
+            tempfile::NamedTempFile::new().unwrap(),
+        );
         let (name, at, len) = (key.name(b"chunk"), 2, 5);
         let (held, places) = (HeldChunks::new(key), [ChunkPlace { name, at, len }]);
         let get = |text: &str| {

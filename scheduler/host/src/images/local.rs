@@ -103,7 +103,10 @@ impl LocalImages {
         supplier: Arc<Supplier>,
         fetch: ImageFetch,
     ) -> Self {
-        let (mut keys, mut images) = (ImageKeys::default(), builder.dirs.list().unwrap_or_default());
+        let (mut keys, mut images) = (
+            ImageKeys::default(),
+            builder.dirs.list().unwrap_or_default(),
+        );
         for (tree, _) in &images {
             keys.insert(derive_image_key(*tree));
         }
@@ -216,7 +219,8 @@ impl LocalImages {
     async fn build_image(&self, tree: TreeId, import: Option<StagingDir>) -> Result<ImageTree> {
         let builder = self.builder.clone();
         let loaded = tasks::spawn_blocking(move || builder.load(tree)).await??;
-        let _coming = (self.room).announce(Space::of_image(&loaded, self.form(), self.is_on_demand));
+        let _coming =
+            (self.room).announce(Space::of_image(&loaded, self.form(), self.is_on_demand));
         self.make_room().await;
         let builder = self.builder.clone();
         let build = move || {
@@ -257,13 +261,19 @@ impl LocalImages {
         if self.is_on_demand {
             return Ok(tasks::spawn_blocking(move || drop(import)).await?);
         }
-        let (slot, dir) = (self.find_slot(tree), self.builder.dirs.locate(tree, self.form()));
+        let (slot, dir) = (
+            self.find_slot(tree),
+            self.builder.dirs.locate(tree, self.form()),
+        );
         let _open = slot.open.lock().await;
         *slot.last_used.lock() = Instant::now();
         if dir.0.exists() {
             return Ok(tasks::spawn_blocking(move || drop(import)).await?);
         }
-        let (loaded, servers) = (self.build_image(tree, Some(import)).await?, self.servers.clone());
+        let (loaded, servers) = (
+            self.build_image(tree, Some(import)).await?,
+            self.servers.clone(),
+        );
         let fill = move || {
             drop(loaded);
             dir.is_served().then(|| servers.fetch_all(&dir)).transpose()
@@ -276,7 +286,9 @@ impl LocalImages {
     /// Takes over the incomplete images of an earlier daemon. Programs may be waiting for them.
     pub(crate) async fn resume_incomplete(&self) -> Result<()> {
         let mut images = self.builder.dirs.list()?;
-        images.retain(|(_, dir)| !dir.has(Mark::Complete) && !dir.has(Mark::Closed) && !dir.is_served());
+        images.retain(|(_, dir)| {
+            !dir.has(Mark::Complete) && !dir.has(Mark::Closed) && !dir.is_served()
+        });
         let resumed = images.into_iter().map(|(tree, dir)| async move {
             let slot = self.find_slot(tree);
             let mut open = slot.open.lock().await;

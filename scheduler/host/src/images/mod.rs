@@ -3,17 +3,17 @@
 
 mod builder;
 mod contents;
-mod held_chunks;
-mod room;
-mod served;
 pub(crate) mod dirs;
 mod fuse;
+mod held_chunks;
 pub mod hook;
 pub(crate) mod joined;
 mod layers;
 pub(crate) mod local;
 pub(crate) mod pulls;
 pub(crate) mod records;
+mod room;
+mod served;
 pub(crate) mod setup;
 mod trial;
 

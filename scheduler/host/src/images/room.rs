@@ -89,7 +89,8 @@ impl ImageRoom {
 fn lacks_space(size: Space, free: Space, coming: Space, is_own_volume: bool) -> bool {
     let spare_bytes = (size.bytes / FREE_PART).min(MAX_FREE_BYTES);
     // A file system without a fixed number of inodes reports none.
-    let lacks_inodes = size.inodes > 0 && free.inodes < coming.inodes + size.inodes / FREE_INODE_PART;
+    let lacks_inodes =
+        size.inodes > 0 && free.inodes < coming.inodes + size.inodes / FREE_INODE_PART;
     lacks_inodes || (is_own_volume && free.bytes < coming.bytes + spare_bytes)
 }
 
@@ -105,6 +106,11 @@ mod tests {
         assert!(lacks_space(size, free, space(0, 101), false));
         assert!(lacks_space(size, free, space(101, 0), true));
         assert!(!lacks_space(size, free, space(101, 0), false));
-        assert!(!lacks_space(space(900, 0), space(400, 0), space(0, 5), false));
+        assert!(!lacks_space(
+            space(900, 0),
+            space(400, 0),
+            space(0, 5),
+            false
+        ));
     }
 }

@@ -103,7 +103,11 @@ impl ImageServers {
     }
 
     /// Returns a device that shows an image, and the directory of its server if it needs one.
-    pub(super) fn open(&self, tree: TreeId, dir: &ImageDir) -> Result<(LoopDevice, Option<PathBuf>)> {
+    pub(super) fn open(
+        &self,
+        tree: TreeId,
+        dir: &ImageDir,
+    ) -> Result<(LoopDevice, Option<PathBuf>)> {
         // A start must fail before a program reads what the store has lost.
         if !dir.has(Mark::Complete) && self.supplier.suspects_base(&open_base(dir)?) {
             self.fetch_all(dir)?;
@@ -143,7 +147,9 @@ impl ImageServers {
 
     /// Call this before the eviction of an image.
     pub(super) fn forget_image(&self, dir: &ImageDir) {
-        let chunks = open_base(dir).ok().and_then(|base| base.list_arrived_chunks().ok());
+        let chunks = open_base(dir)
+            .ok()
+            .and_then(|base| base.list_arrived_chunks().ok());
         (self.held).forget_image(&dir.erofs(), &chunks.unwrap_or_default());
     }
 }
@@ -163,7 +169,8 @@ fn start_server(image: &ImageDir, server: &Path) -> io::Result<(ServedDisk, Loop
 impl ImageBase for ServedImage {
     fn fetch_pieces(&self, base: &BaseFile, pieces: &[u64]) -> Result<()> {
         let (held, store) = (&*self.servers.held, self.servers.store.fetcher());
-        let chunks = base.fetch_whole_chunks(pieces.iter().copied(), &mut HeldFirst { held, store });
+        let chunks =
+            base.fetch_whole_chunks(pieces.iter().copied(), &mut HeldFirst { held, store });
         held.note_chunks(&self.dir.erofs(), &chunks.map_err(|e| restore_error(&e))?);
         Ok(())
     }

@@ -7,12 +7,12 @@ use tidepool_runtime::Shortcuts;
 
 use crate::config::ImageFetch;
 use crate::disks::Disks;
-use crate::images::builder::ImageBuilder;
-use crate::images::room::ImageRoom;
 use crate::error::Result;
 use crate::images::Images;
+use crate::images::builder::ImageBuilder;
 use crate::images::dirs::ImageDirs;
 use crate::images::local::LocalImages;
+use crate::images::room::ImageRoom;
 use crate::images::trial::choose_image_form;
 use crate::state::state_dir::StateDir;
 use crate::store::transfer::Store;

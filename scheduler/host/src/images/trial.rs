@@ -13,9 +13,9 @@ use tidepool_fs::{CaptureOptions, ChunkSink, ChunkSource, SinkError, SourceError
 use tidepool_proto::{ChunkName, DomainKey};
 use tidepool_runtime::{Shortcut, Shortcuts};
 
-use crate::disks::server::mount_file;
 use crate::disks::detached_mount::DetachedMount;
 use crate::disks::loop_device::LoopDevice;
+use crate::disks::server::mount_file;
 use crate::error::{Context, HostError, Result, chain};
 use crate::images::dirs::{ImageDir, ImageForm};
 use crate::images::hook::ImageHook;

@@ -9,6 +9,7 @@ use serde_json::Value;
 // Exit codes of `tidepool`, as in `ErrorKind::exit_code`.
 pub const EXIT_FAILED: i32 = 1;
 pub const EXIT_INVALID: i32 = 2;
+pub const EXIT_PARTIAL: i32 = 3;
 pub const EXIT_NOT_FOUND: i32 = 10;
 pub const EXIT_CONFLICT: i32 = 11;
 pub const EXIT_UNAVAILABLE: i32 = 12;

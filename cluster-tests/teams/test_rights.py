@@ -30,6 +30,7 @@ RIGHTS = {
     "* /v1/teams*": OPERATORS,
     "* /v1/tokens*": OPERATORS,
     "get /v1/hosts": ALL,
+    "get /v1/hosts/images": ALL,
     "get /v1/hosts/{host}/drain": ALL,
     "post /v1/hosts/{host}/evacuate": ALL,
     "post /v1/hosts/{host}/state": ALL,

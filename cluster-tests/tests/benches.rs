@@ -169,6 +169,25 @@ fn sleep_bench_times_a_wake() {
 }
 
 #[test]
+fn month_bench_compares_two_clusters_and_runs_episodes_on_a_small_disk() {
+    let mut bench = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/bench"));
+    bench.args(["month", "--binaries"]);
+    bench.arg(program("tidepool-month-bench").with_file_name(""));
+    let mut options =
+        "--images=300 --sandboxes=300 --requests=1 --idle-s=2 --episodes=3".to_owned();
+    options += " --image-mb=1 --disks=1";
+    let mut figures = "cold_image_fetched_share sibling_image_fetched_share".to_owned();
+    if is_long_run() {
+        figures += " idle_bytes_ratio worst_request_ratio image_episodes";
+    } else {
+        options += " --parts=fetches,heap";
+    }
+    let report = run_command(bench, &options, &figures);
+    assert!(report["bytes_per_removed_episode"].is_number(), "{report}");
+    assert_eq!(report["failed_episodes"].as_u64().unwrap_or(0), 0);
+}
+
+#[test]
 fn soak_bench_writes_and_follows_the_disks() {
     let options = "--turns=6 --file=1 --kills=0 --certificate-lifetime=1h";
     run_bench("soak", options, "turns disk_peak_ratio rss_mib");

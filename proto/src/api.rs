@@ -25,6 +25,7 @@ pub mod overview;
 mod ready;
 pub mod retention;
 mod sandboxes;
+pub mod space;
 pub mod store;
 pub mod teams;
 pub mod volumes;

@@ -28,6 +28,8 @@ pub enum Feature {
     TeamRules,
     /// The replacement of dead store nodes. Only a node that has a time for it seeks agreement.
     Mending,
+    /// The expiry of sleeping sandboxes, snapshots and templates.
+    IdleExpiry,
 }
 
 impl Feature {
@@ -46,6 +48,7 @@ impl Feature {
         Feature::Absences,
         Feature::TeamRules,
         Feature::Mending,
+        Feature::IdleExpiry,
     ];
 
     /// Returns the name in messages and files. It never changes.
@@ -63,6 +66,7 @@ impl Feature {
             Feature::Absences => "absences",
             Feature::TeamRules => "team-rules",
             Feature::Mending => "mending",
+            Feature::IdleExpiry => "idle-expiry",
         }
     }
 

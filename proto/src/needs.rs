@@ -23,7 +23,10 @@ pub const BUILT_IN: &[&str] = &[
     LATE_RULES,
     CONTAINER_SETTINGS,
     OWN_ID,
+    WATCH,
 ];
+/// The host can watch both the times to live and the time-outs of the E2B API for its domain.
+pub const WATCH: &str = "tidepool.watch";
 /// The host's runs name its machine, and it takes a new id if another machine has its id.
 pub const OWN_ID: &str = "tidepool.own-id";
 /// The host takes no sandboxes, by its setting.

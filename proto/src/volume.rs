@@ -9,7 +9,7 @@ use crate::api::ImageInfo;
 use crate::api::volumes::VolumeWriter;
 use crate::ids::DomainId;
 
-const ROW_PREFIX: &str = ".volume/";
+pub const ROW_PREFIX: &str = ".volume/";
 /// For so long nobody replaces the row of a removed volume, whose deletion may be under way.
 pub const BLOCKED_NAME_MS: u64 = 15_000;
 

@@ -126,6 +126,7 @@ def parse_options() -> argparse.Namespace:
 
     add = parser.add_argument
     add("--json", action="store_true", help="end with one line of JSON")
+    add("--without-shortcut", default="", metavar="NAMES", help="for all daemons, with commas")
     add("--parts", type=choose_from(PARTS), default=PARTS, help="with commas [default: all]")
     rounds = f"small and create take {QUICK_ROUNDS_FACTOR} times as many [default: 3]"
     add("--rounds", type=int, default=3, metavar="N", help=rounds)
@@ -174,6 +175,8 @@ def prepare_inputs(options: argparse.Namespace) -> None:
     options.servers_root = ask_script("rootfs", "servers") if "group" in options.parts else None
     options.binaries = options.binaries or ask_script("lib/build", "optimised")
     choose_programs()
+    if options.without_shortcut:
+        os.environ["TIDEPOOL_WITHOUT_SHORTCUT"] = options.without_shortcut
 
 
 def measure_groups_and_volumes(part: Part, root: Path) -> None:
@@ -243,6 +246,7 @@ def describe_run(options: argparse.Namespace) -> dict[str, object]:
         "parts": options.parts,
         "rounds": options.rounds,
         "scale": options.scale,
+        "without_shortcut": options.without_shortcut,
         "kernel": platform.release(),
         "cpus": len(os.sched_getaffinity(0)),
         "runc": run("runc", "--version").split()[2],

@@ -11,7 +11,8 @@ use crate::agents::send_request;
 
 const DATA_BYTES: u64 = 24 << 20;
 const CHECK: &str = "cd /; sha256sum --quiet -c data.sum";
-const READER: &str = "setsid sh -c 'while [ ! -e /go ]; do sleep 0.05; done; \
+/// It uses `touch` first, so that a test can run that program while nothing can be fetched.
+const READER: &str = "touch /started; setsid sh -c 'while [ ! -e /go ]; do sleep 0.05; done; \
     sha256sum /data > /part; mv /part /read' >/dev/null 2>&1 &";
 
 /// Returns a fleet whose second host lacks the images `one` and `two`. They differ in a few bytes.

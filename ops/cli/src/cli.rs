@@ -10,6 +10,7 @@ use crate::commands::certificate::CertificateCommand;
 use crate::commands::checkpoint::CheckpointCommand;
 use crate::commands::command::CommandCommand;
 use crate::commands::console::{self, ConsoleArgs};
+use crate::commands::df::{self, DfArgs};
 use crate::commands::docker::DockerCommand;
 use crate::commands::egress::EgressCommand;
 use crate::commands::events::EventsArgs;
@@ -208,6 +209,9 @@ pub(crate) enum Command {
     /// List, show, add, drain and remove the hosts of the cluster
     #[command(subcommand, arg_required_else_help = true)]
     Host(HostCommand),
+    /// Show the stored bytes by kind and by team, and the images on each host
+    #[command(after_help = df::AFTER_HELP)]
+    Df(DfArgs),
     /// Delete store chunks that no checkpoint and no image needs
     #[command(subcommand, arg_required_else_help = true)]
     Gc(GcCommand),

@@ -152,6 +152,7 @@ async fn dispatch(
         Command::Host(command) => commands::host::run(command, client, ui).await,
         Command::Certificate(command) => commands::certificate::run(command, client, ui).await,
         Command::Node(args) => commands::node::run(args, client, ui).await,
+        Command::Df(args) => commands::df::run(args, client, ui).await,
         Command::Gc(command) => commands::gc::run(command, client, ui).await,
         Command::Retention(command) => commands::retention::run(command, team, client, ui).await,
         Command::Scrub(command) => commands::scrub::run(command, client, ui).await,

@@ -1,15 +1,17 @@
-//! The way to the store, for the operators' commands `node`, `gc`, `retention` and `scrub`: through
-//! a host's API, or directly to its nodes.
+//! The way to the store, for the operators' commands `node`, `df`, `gc`, `retention` and `scrub`:
+//! through a host's API, or directly to its nodes.
 
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use tidepool_host_client::calls;
+use tidepool_proto::api::overview::RulePreview;
 use tidepool_proto::api::retention::*;
+use tidepool_proto::api::space::SpaceReport;
 use tidepool_proto::api::store::*;
 use tidepool_proto::{ErrorKind, NodeId};
 use tidepool_startup::address::{Address, resolve_any};
-use tidepool_store_client::operator::{gc, nodes, plan, retention};
+use tidepool_store_client::operator::{gc, nodes, plan, preview, retention};
 use tidepool_store_client::{self as store_client, ClientConfig, ClientError, ClientIdentity};
 
 use crate::client::Client;
@@ -182,6 +184,24 @@ impl Store {
         match self {
             Self::Host(host) => host.ask(&calls::set_rule(request)).await,
             Self::Direct(store) => Ok(retention::set_rule(store, request).await?),
+        }
+    }
+
+    pub(crate) async fn preview_rule(&self, request: &SetRule) -> Result<RulePreview> {
+        match self {
+            Self::Host(host) => host.ask(&calls::preview_rule(request)).await,
+            Self::Direct(store) => Ok(preview::preview_rule(store, request).await?),
+        }
+    }
+
+    /// A store node knows nothing of the images on hosts.
+    pub(crate) async fn show_space(&self) -> Result<SpaceReport> {
+        match self {
+            Self::Host(host) => host.ask(&calls::show_space()).await,
+            Self::Direct(store) => Ok(SpaceReport {
+                store: gc::read_usage(store).await?,
+                hosts: Vec::new(),
+            }),
         }
     }
 

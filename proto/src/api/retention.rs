@@ -58,9 +58,44 @@ pub struct Expiry {
     pub stopped_ms: u64,
     /// Images that no sandbox uses. Only in a rule for all sandboxes or for a domain.
     pub images_ms: u64,
+    /// Sandboxes that sleep, with all their checkpoints.
+    #[serde(skip_serializing_if = "is_never")]
+    pub sleeping_ms: u64,
+    /// Snapshots of the E2B API from which no sandbox is created.
+    #[serde(skip_serializing_if = "is_never")]
+    pub snapshots_ms: u64,
+    /// Templates of the E2B API, and their single builds, from which no sandbox is created.
+    #[serde(skip_serializing_if = "is_never")]
+    pub templates_ms: u64,
+}
+
+/// Hosts before 0.7 refuse a rule with a field that they do not know.
+fn is_never(ms: &u64) -> bool {
+    *ms == 0
 }
 
 impl Expiry {
+    /// Lists the times, each with the word that follows `--expire-` in its option.
+    pub fn list_times(&self) -> [(&'static str, u64); 6] {
+        [
+            ("turns", self.turns_ms),
+            ("stopped", self.stopped_ms),
+            ("images", self.images_ms),
+            ("sleeping", self.sleeping_ms),
+            ("snapshots", self.snapshots_ms),
+            ("templates", self.templates_ms),
+        ]
+    }
+
+    /// Returns whether sleeping sandboxes, snapshots or templates expire.
+    pub fn has_idle_times(&self) -> bool {
+        [self.sleeping_ms, self.snapshots_ms, self.templates_ms] != [0; 3]
+    }
+
+    pub fn removes_sandboxes(&self) -> bool {
+        self.stopped_ms > 0 || self.has_idle_times()
+    }
+
     pub fn is_never(&self) -> bool {
         *self == Self::default()
     }

@@ -534,6 +534,16 @@ pub struct SandboxRange {
     pub limit: Option<u32>,
 }
 
+/// Narrows a list of sandboxes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct SandboxFilter {
+    /// Lists only the sandboxes that hosts run or that wait on a host, without pages. The cost does
+    /// not grow with the others. Hosts before 0.7 ignore this parameter.
+    #[serde(default)]
+    pub living: bool,
+}
+
 /// The parameters of a removal.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]

@@ -8,7 +8,7 @@ use prost::Message;
 use prost::encoding::{WireType, decode_key, encode_key};
 
 /// Fields that are newer than some examples. Those must read them as unset.
-const UNSET_FIELDS: [&str; 15] = [
+const UNSET_FIELDS: [&str; 17] = [
     ", restart_s: 0, forget_after_s: 0",
     ", connected: []",
     ", features: []",
@@ -24,6 +24,8 @@ const UNSET_FIELDS: [&str; 15] = [
     ", host_domain: \"\"",
     ", foreign_bytes: 0",
     ", is_failing: false",
+    ", owners: []",
+    ", lens: b\"\"",
 ];
 
 /// Checks that each example's bytes decode to its message and back, and that every operation of
@@ -49,7 +51,7 @@ pub(crate) fn check_examples<M: Message + Default + Debug>(examples: &str) {
         );
         tags.insert(decode_key(&mut &*bytes).unwrap().0);
     }
-    for tag in 1..=300 {
+    for tag in 1..=400 {
         let mut field = Vec::new();
         encode_key(tag, WireType::LengthDelimited, &mut field);
         field.push(0);

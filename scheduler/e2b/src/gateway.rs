@@ -8,16 +8,17 @@ use std::time::Instant;
 use axum::http::HeaderMap;
 use futures::future::BoxFuture;
 use tidepool_basics::keyed_locks::KeyedLocks;
-use tidepool_host_client::{ACTOR, HostClient, TEAM, TOKEN_ID, calls};
+use tidepool_host_client::{ACTOR, HostClient, Retry, TEAM, TOKEN_ID};
 use tidepool_proto::Epoch;
 use tidepool_proto::api::teams::TokenInfo;
 use tidepool_proto::api::{Annotation, ApiError};
-use tidepool_proto::teams::{SEPARATOR, Token, find_team, qualify};
+use tidepool_proto::teams::{SEPARATOR, Token, qualify};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::durable_ports::DurablePorts;
-use crate::error::{Code, Result};
+use crate::error::{Code, Error, Result};
 use crate::host::{Host, generate_id};
+use crate::index::Directory;
 use crate::record::Record;
 use crate::signers::Signers;
 
@@ -45,6 +46,7 @@ pub struct GatewayConfig {
     /// Those of teams derive from this one, which only the hosts know.
     pub teams_key: String,
     pub check_token: Box<TokenCheck>,
+    pub directory: Arc<dyn Directory>,
     /// A server in a sandbox has the name `PORT-ID.DOMAIN`.
     pub domain: String,
     /// For sandboxes whose metadata does not choose.
@@ -201,16 +203,34 @@ impl Gateway {
         blake3::keyed_hash(&key, text.as_bytes()).to_string()
     }
 
-    /// Lists the caller's annotations. The host shows the API key those of all teams too.
-    pub(crate) async fn list_annotations(&self) -> Result<Vec<Annotation>> {
-        let mut all = self.host.ask(calls::list_annotations()).await?;
-        all.retain(|annotation| find_team(&annotation.sandbox).is_none());
-        Ok(all)
+    pub(crate) fn directory(&self) -> &dyn Directory {
+        &*self.config.directory
     }
 
-    /// Lists the caller's sandboxes and snapshots with their ids, newest first.
-    pub(crate) async fn list_records(&self) -> Result<Vec<(String, Record)>> {
-        let annotations = self.list_annotations().await?;
+    /// Lists the ids of the caller's snapshots whose id or name is `which`.
+    pub(crate) async fn look_up_snapshots(&self, which: &str) -> Result<Vec<String>> {
+        repeat_while_unavailable(|| self.directory().update_index(true)).await?;
+        Ok(self.directory().index().list_snapshots(self.team(), which))
+    }
+
+    /// Lists the caller's annotations that are wanted. It reads all records of the store.
+    pub(crate) async fn list_annotations(
+        &self,
+        is_wanted: impl Fn(&Annotation) -> bool + Sync,
+    ) -> Result<Vec<Annotation>> {
+        let is_wanted = &is_wanted;
+        repeat_while_unavailable(|| self.directory().list_annotations(self.team(), is_wanted)).await
+    }
+
+    /// Lists the caller's wanted sandboxes and snapshots with their ids, newest first.
+    pub(crate) async fn list_records(
+        &self,
+        is_wanted: impl Fn(&str, &Record) -> bool + Sync,
+    ) -> Result<Vec<(String, Record)>> {
+        let annotations = self.list_annotations(|a| {
+            Record::decode(&a.text).is_some_and(|record| is_wanted(&a.sandbox, &record))
+        });
+        let annotations = annotations.await?;
         let decode = |a: Annotation| Some((a.sandbox, Record::decode(&a.text)?));
         let mut all: Vec<_> = annotations.into_iter().filter_map(decode).collect();
         all.sort_by(|(a, of_a), (b, of_b)| (of_b.started_ms, b).cmp(&(of_a.started_ms, a)));
@@ -224,6 +244,21 @@ impl Gateway {
             .share(&qualify(self.team(), &process))
             .lock_owned()
             .await
+    }
+}
+
+async fn repeat_while_unavailable<'a, T>(
+    call: impl Fn() -> BoxFuture<'a, Result<T, ApiError>>,
+) -> Result<T> {
+    let mut retry = Retry::until_available();
+    loop {
+        let error = match call().await {
+            Ok(result) => return Ok(result),
+            Err(e) => Error::from(e),
+        };
+        if error.code != Code::Unavailable || !retry.wait_for_next().await {
+            return Err(error);
+        }
     }
 }
 

@@ -15,6 +15,8 @@ use crate::network::Network;
 
 /// The time after which any gateway finishes a pause or a kill that another one began.
 const CHANGE_MS: u64 = 30_000;
+/// The most tokens that a record notes.
+pub(crate) const MAX_TOKEN_IDS: usize = 16;
 /// E2B's default time-out, and the shortest one after an automatic resume.
 const DEFAULT_TIMEOUT_S: u32 = 300;
 
@@ -114,6 +116,13 @@ impl Record {
         }
     }
 
+    /// Lists the texts that name the snapshot `id`. Any other record has none.
+    pub(crate) fn list_snapshot_names<'a>(&'a self, id: &'a str) -> impl Iterator<Item = &'a str> {
+        let name = self.name.as_deref().map(strip_default_tag);
+        let names = [Some(id), self.inherited_id.as_deref(), name].into_iter();
+        names.flatten().filter(|_| self.phase == Phase::Snapshot)
+    }
+
     /// Lists the variables that each command of the sandbox `id` gets.
     pub(crate) fn list_variables(&self, id: &str) -> BTreeMap<String, String> {
         let of_e2b = [
@@ -166,6 +175,12 @@ impl Record {
             Phase::Paused | Phase::Snapshot => None,
         }
     }
+}
+
+/// Removes a tag that means the same as no tag.
+pub(crate) fn strip_default_tag(name: &str) -> &str {
+    let stripped = [":default", ":latest"].map(|tag| name.strip_suffix(tag));
+    stripped.into_iter().flatten().next().unwrap_or(name)
 }
 
 /// Also refuses the full name of a team's volume, which the host would give to the API key.

@@ -2,28 +2,23 @@
 //! `ports` all work through [`Sandbox`].
 //!
 //! The record holds the wanted state, and changes first. If a gateway dies before the sandbox has
-//! followed, the next request restores the sandbox, or [`enforce_timeouts`] ends it.
+//! followed, the next request restores the sandbox, or `timeouts.rs` ends it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
 
 use tidepool_basics::tasks;
 use tidepool_host_client::{Call, Retry, calls};
 use tidepool_proto::api::files::FileQuery;
-use tidepool_proto::api::{Annotation, JobInfo, RestoreRequest, SandboxInfo, SandboxState};
+use tidepool_proto::api::{JobInfo, RestoreRequest, SandboxInfo, SandboxState};
 use tidepool_proto::ids::valid_label;
-use tidepool_proto::teams::split_team;
 
 use crate::error::{Code, Error, Result, allow};
 use crate::gateway::Gateway;
 use crate::host::generate_id;
-use crate::record::{Phase, Record, compute_end_ms, digest_token, now_ms};
-use crate::signers::Signer;
+use crate::record::{MAX_TOKEN_IDS, Phase, Record, compute_end_ms, digest_token, now_ms};
 
 const MAX_ID: usize = 63;
-const MAX_TOKEN_IDS: usize = 16;
-const TIMEOUT_POLL: Duration = Duration::from_secs(1);
 /// The file that a sandbox sees as its `/proc/sys/kernel/random/boot_id`.
 const BOOT_ID: &str = "/.tidepool/boot_id";
 
@@ -75,7 +70,7 @@ impl Sandbox {
         let mut record = allow(Code::NotFound, self.read_record().await)?;
         let has_timed_out = |r: &Record| r.phase == Phase::Running && r.end_ms <= now_ms();
         if record.as_ref().is_some_and(has_timed_out) {
-            // `enforce_timeouts` would come only some time later.
+            // `timeouts.rs` would come only some time later.
             let _ = tasks::spawn(self.clone().enforce_timeout()).await;
             record = allow(Code::NotFound, self.read_record().await)?;
         }
@@ -346,7 +341,7 @@ impl Sandbox {
     }
 
     /// Pauses or kills the sandbox if that is due.
-    async fn enforce_timeout(self) {
+    pub(crate) async fn enforce_timeout(self) {
         let changed = self.change_record_and_phase(|record| {
             let due = record.find_due_change(now_ms())?;
             if record.phase == Phase::Running {
@@ -362,46 +357,4 @@ impl Sandbox {
             );
         }
     }
-}
-
-/// Pauses or kills sandboxes whose time is over. All gateways do so; one wins each record.
-pub(crate) async fn enforce_timeouts(gateway: Arc<Gateway>) {
-    loop {
-        let since = Instant::now();
-        match gateway.host.ask(calls::list_annotations()).await {
-            Ok(all) => {
-                let signers = all.iter().flat_map(|one| check_timeout(&gateway, one));
-                gateway.signers.replace(since, signers.collect());
-            }
-            Err(e) => tracing::warn!(error = e.message, "cannot check the time-outs of sandboxes"),
-        }
-        // A large cluster is listed less often.
-        let pause = (since.elapsed() * 20).clamp(TIMEOUT_POLL, TIMEOUT_POLL * 10);
-        tokio::time::sleep(pause).await;
-    }
-}
-
-/// Begins the change of a sandbox that is due. Returns those who may have signed a URL for it.
-fn check_timeout(gateway: &Arc<Gateway>, annotation: &Annotation) -> Vec<Signer> {
-    let Some(record) = Record::decode(&annotation.text) else {
-        return Vec::new();
-    };
-    let (team, id) = split_team(&annotation.sandbox);
-    if record.find_due_change(now_ms()).is_some() {
-        let gateway = team.map_or_else(|| gateway.clone(), |team| gateway.act_for(team, None));
-        tasks::spawn(
-            Sandbox {
-                gateway,
-                id: id.into(),
-            }
-            .enforce_timeout(),
-        );
-    }
-    let token_ids = match (record.state(), team) {
-        (None, _) => Vec::new(),
-        (_, None) => vec![String::new()],
-        (_, Some(_)) => record.token_ids,
-    };
-    let newest = token_ids.into_iter().take(MAX_TOKEN_IDS);
-    newest.map(|token_id| (id.to_owned(), token_id)).collect()
 }

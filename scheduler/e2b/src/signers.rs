@@ -1,65 +1,45 @@
-//! The ids of the sandboxes that may have signed a URL, which itself names none. `envd/caller.rs`
-//! searches them.
+//! Finds the sandbox that has signed a URL, which itself names none. `envd/caller.rs` asks.
 //!
-//! They come from the listing that `enforce_timeouts` makes anyway, so a request with a wrong
-//! signature costs the store nothing.
+//! Anybody can send a wrong signature, so all searches share one update of the index a second.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use crate::error::{Code, Result};
+use crate::index::{Directory, Signer};
 
-/// The longest wait for the next listing. Listings are at most 10 s apart.
-const LISTING_TIME: Duration = Duration::from_secs(30);
+const UPDATE_PAUSE: Duration = Duration::from_secs(1);
 
-/// The id of a sandbox, and that of a team's token or an empty text.
-pub(crate) type Signer = (String, String);
-
-#[derive(Clone, Default)]
-struct Listing {
-    /// It has all sandboxes that existed then. `None` before the first listing.
-    began: Option<Instant>,
-    ids: Arc<Vec<Signer>>,
-}
-
+/// The start of the last update of the recent records, and that of all records.
 #[derive(Default)]
-pub(crate) struct Signers(watch::Sender<Listing>);
+pub(crate) struct Signers([Mutex<Option<Instant>>; 2]);
 
 impl Signers {
-    pub(crate) fn replace(&self, began: Instant, ids: Vec<Signer>) {
-        self.0.send_replace(Listing {
-            began: Some(began),
-            ids: ids.into(),
-        });
-    }
-
-    /// Adds a new sandbox, so that its URLs need not wait for the next listing.
-    pub(crate) fn add(&self, signer: Signer) {
-        self.0.send_if_modified(|listing| {
-            Arc::make_mut(&mut listing.ids).push(signer);
-            false
-        });
-    }
-
-    /// Finds a sandbox. If none fits, waits for the next listing: another gateway may just have
-    /// made it.
+    /// If no known sandbox fits, another gateway may just have made it, or it is an old one.
     pub(crate) async fn find(
         &self,
+        directory: &dyn Directory,
         has_signed: impl Fn(&Signer) -> bool,
     ) -> Result<Option<Signer>> {
-        let (asked, mut listings) = (Instant::now(), self.0.subscribe());
-        let search = |ids: &[Signer]| ids.iter().find(|id| has_signed(id)).cloned();
-        let known = listings.borrow().ids.clone();
-        if let Some(id) = search(&known) {
-            return Ok(Some(id));
+        let asked = Instant::now();
+        let search = || (directory.index().list_signers().into_iter()).find(&has_signed);
+        for (last, needs_all) in self.0.iter().zip([false, true]) {
+            if let Some(signer) = search() {
+                return Ok(Some(signer));
+            }
+            let mut last = last.lock().await;
+            if last.is_some_and(|began| began >= asked) {
+                continue;
+            }
+            tokio::time::sleep_until(last.map_or(asked, |began| began + UPDATE_PAUSE)).await;
+            let began = Instant::now();
+            if directory.update_index(needs_all).await.is_err() {
+                return Err(Code::Unavailable.because("the sandboxes cannot be listed; try again"));
+            }
+            *last = Some(began);
         }
-        let next = listings.wait_for(|listing| listing.began >= Some(asked));
-        let ids = match tokio::time::timeout(LISTING_TIME, next).await {
-            Ok(Ok(listing)) => listing.ids.clone(),
-            _ => return Err(Code::Unavailable.because("the sandboxes cannot be listed; try again")),
-        };
-        Ok(search(&ids))
+        Ok(search())
     }
 }

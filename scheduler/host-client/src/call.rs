@@ -119,6 +119,11 @@ impl Route {
         self.read_by(|response, _| response::read_document(response).boxed())
     }
 
+    /// The response is a list that grows with the cluster.
+    pub(crate) fn list<T: DeserializeOwned + 'static>(self) -> Call<Vec<T>> {
+        self.read_by(|response, _| response::read_list(response).boxed())
+    }
+
     /// The response is a document without meaning.
     pub(crate) fn done(self) -> Call<()> {
         self.read_by(|response, _| {

@@ -19,6 +19,7 @@ use tidepool_proto::api::health::Health;
 use tidepool_proto::api::logs::{LogPage, LogQuery};
 use tidepool_proto::api::overview::*;
 use tidepool_proto::api::retention::*;
+use tidepool_proto::api::space::{ImageCache, SpaceReport};
 use tidepool_proto::api::store::*;
 use tidepool_proto::api::teams::*;
 use tidepool_proto::api::volumes::*;
@@ -71,6 +72,10 @@ pub fn give_key(secret: String) -> Call<String> {
     post(&["hosts", "key"]).bytes(secret.into()).text()
 }
 
+pub fn measure_images() -> Call<ImageCache> {
+    get(&["hosts", "images"]).document()
+}
+
 pub fn change_host(host: &str, request: &ChangeHost) -> Call<HostChange> {
     post(&["hosts", host, "state"]).json(request).document()
 }
@@ -94,7 +99,7 @@ pub fn evacuate_host(host: &str, request: &EvacuateHost) -> Call<Evacuation> {
 // Images and sandboxes
 
 pub fn list_images() -> Call<Vec<ImageInfo>> {
-    get(&["images"]).document()
+    get(&["images"]).list()
 }
 
 pub fn import_image(request: &ImportImage) -> Call<ImageInfo> {
@@ -124,7 +129,14 @@ pub fn tag_image(image: &str, request: &TagImage) -> Call<ImageInfo> {
 }
 
 pub fn list_sandboxes() -> Call<Vec<SandboxInfo>> {
-    get(&["sandboxes"]).document()
+    get(&["sandboxes"]).list()
+}
+
+/// Lists the sandboxes that run or wait on a host. A host before 0.7 lists all.
+pub fn list_living_sandboxes() -> Call<Vec<SandboxInfo>> {
+    get(&["sandboxes"])
+        .query(&SandboxFilter { living: true })
+        .list()
 }
 
 /// Lists a page of the sandboxes.
@@ -137,7 +149,7 @@ pub fn list_labelled(labels: &[(String, String)]) -> Call<Vec<SandboxInfo>> {
     let terms = labels.iter().map(|(k, v)| ("label", format!("{k}={v}")));
     get(&["strict", "sandboxes"])
         .query(&Vec::from_iter(terms))
-        .document()
+        .list()
 }
 
 pub fn renew_sandbox(sandbox: &str, request: &RenewSandbox) -> Call<Renewal> {
@@ -242,7 +254,7 @@ pub fn read_usage(sandbox: &str) -> Call<SandboxUsage> {
 }
 
 pub fn list_annotations() -> Call<Vec<Annotation>> {
-    get(&["annotations"]).document()
+    get(&["annotations"]).list()
 }
 
 pub fn read_annotation(sandbox: &str) -> Call<Annotation> {
@@ -736,6 +748,10 @@ pub fn start_scrub(node: NodeId, request: &StartScrub) -> Call<NodeScrub> {
     post(&["store", "nodes", &node.to_string(), "scrub"])
         .json(request)
         .document()
+}
+
+pub fn show_space() -> Call<SpaceReport> {
+    get(&["store", "space"]).document()
 }
 
 pub fn show_gc() -> Call<GcReport> {

@@ -19,6 +19,8 @@ use crate::error::{ClientError, Result};
 
 /// The most bytes of a JSON document.
 pub const MAX_DOCUMENT: usize = 64 << 20;
+/// The most bytes of a list of all sandboxes, images or annotations.
+const MAX_LIST: usize = 1 << 30;
 /// The most bytes of a line of events.
 const MAX_LINE: usize = 16 << 20;
 const MAX_REFUSAL: usize = 1 << 20;
@@ -105,6 +107,11 @@ pub(crate) async fn read_result<T: DeserializeOwned>(
 
 pub(crate) async fn read_document<T: DeserializeOwned>(response: Response<Incoming>) -> Result<T> {
     let text = read_body(response, MAX_DOCUMENT).await?;
+    serde_json::from_slice(&text).map_err(|e| describe_malformed(&text, &e))
+}
+
+pub(crate) async fn read_list<T: DeserializeOwned>(response: Response<Incoming>) -> Result<T> {
+    let text = read_body(response, MAX_LIST).await?;
     serde_json::from_slice(&text).map_err(|e| describe_malformed(&text, &e))
 }
 

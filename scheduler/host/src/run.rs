@@ -2,6 +2,7 @@
 //!
 //! It is in the library, because a program that awaits a library's futures compiles them again.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tidepool_basics::tasks;
@@ -74,12 +75,12 @@ async fn run(config: Config) -> Result<()> {
 }
 
 /// Serves the E2B API in the background, if the options ask for it.
-async fn serve_e2b(host: &Host) -> Result<()> {
+async fn serve_e2b(host: &Arc<Host>) -> Result<()> {
     let config = &host.config;
+    let routes = api::e2b::start_router(host);
     let Some(addr) = config.e2b else {
         return Ok(());
     };
-    let routes = api::e2b::start_router(host, addr);
     let Some((chain, key)) = config.e2b_tls_cert.clone().zip(config.e2b_tls_key.clone()) else {
         return api::serve_tcp(Some(addr), routes).await;
     };

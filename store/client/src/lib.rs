@@ -53,6 +53,7 @@ mod routing;
 pub use client::Client;
 pub use client::backups::{HistoryPage, HistoryTable, Inventory};
 pub use client::cluster::NodeStatus;
+pub use client::lookups::SandboxChanges;
 pub use config::ClientConfig;
 // Store nodes use these too.
 pub use connection::tls::tls_config;

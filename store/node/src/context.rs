@@ -30,6 +30,8 @@ use crate::storage::bodies::LocalBodies;
 use crate::storage::body_guard::Holds;
 use crate::storage::db::Db;
 use crate::storage::revocations::Revocations;
+use crate::storage::sandbox_changes::SandboxChanges;
+use crate::storage::sandbox_counts::SandboxCounts;
 use crate::storage::shard_map::SharedShardMap;
 
 pub(crate) struct NodeContext {
@@ -63,24 +65,30 @@ pub(crate) struct NodeContext {
     pub(crate) host_news: HostNews,
     /// Images that hosts have read here since automatic retention last looked.
     pub(crate) read_images: Mutex<HashSet<String>>,
+    pub(crate) sandbox_changes: SandboxChanges,
+    pub(crate) sandbox_counts: SandboxCounts,
     /// The events of this node, until they are in the log.
     pub(crate) events: EventQueue,
     pub(crate) clock: Clock,
 }
 
-/// The state of the meta group on this node.
-pub(crate) struct MetaState<'a>(&'a Db);
+/// The state of a group on this node.
+pub(crate) struct GroupState<'a>(&'a Db, GroupId);
 
-impl KvRead for MetaState<'_> {
+impl KvRead for GroupState<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ReadError> {
-        let row = self.0.get_state(GroupId::META, key);
+        let row = self.0.get_state(self.1, key);
         row.map_err(|e| ReadError(e.to_string()))
     }
 }
 
 impl NodeContext {
-    pub(crate) fn meta(&self) -> MetaState<'_> {
-        MetaState(&self.db)
+    pub(crate) fn meta(&self) -> GroupState<'_> {
+        self.state_of(GroupId::META)
+    }
+
+    pub(crate) fn state_of(&self, group: GroupId) -> GroupState<'_> {
+        GroupState(&self.db, group)
     }
 
     /// Adds an event to the log of a domain, without waiting for that.

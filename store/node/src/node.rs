@@ -53,6 +53,7 @@ use crate::storage::bodies::{
 use crate::storage::body_guard::Holds;
 use crate::storage::db::{Db, DbError};
 use crate::storage::files;
+use crate::storage::sandbox_changes::SandboxChanges;
 use crate::storage::segments::{SegmentOptions, Segments};
 use crate::storage::shard_map::SharedShardMap;
 
@@ -122,7 +123,8 @@ impl Node {
             damaged: Arc::default(),
             holds: Holds::default(),
         };
-        let core = open_raft_core(&data, &storage)?;
+        let changes = SandboxChanges::default();
+        let core = open_raft_core(&data, &storage, &changes)?;
         let is_whole_cluster = core.is_alone();
         let (endpoint, local_addr) = listen(&cfg, &data.pki)?;
         let replication = Replication::start(&cfg, &data, &storage, core, &endpoint)?;
@@ -160,6 +162,8 @@ impl Node {
             moved_nodes: Default::default(),
             is_removed: Default::default(),
             read_images: Mutex::default(),
+            sandbox_changes: changes,
+            sandbox_counts: Default::default(),
             events: Default::default(),
             clock: Clock,
         });
@@ -434,6 +438,7 @@ struct BodyStorage {
 fn open_raft_core(
     data: &DataDir,
     storage: &BodyStorage,
+    changes: &SandboxChanges,
 ) -> Result<MultiRaft<NodeDisk>, StoreError> {
     let config = MultiRaftConfig {
         node: data.identity.node,
@@ -447,6 +452,7 @@ fn open_raft_core(
         bodies: storage.store.clone(),
         damaged: storage.damaged.clone(),
         holds: storage.holds.clone(),
+        changes: changes.clone(),
     };
     Ok(MultiRaft::open(config, disk, create_raft_logger())?)
 }

@@ -9,8 +9,8 @@ use tidepool_proto::size::parse_size;
 use tidepool_startup::seconds::parse_time;
 use tidepool_store_client::operator::retention::check_automation;
 
-const RULE_KEYS: &str =
-    "keep-last, keep-within, hourly, daily, weekly, expire-turns, expire-stopped, expire-images";
+const RULE_KEYS: &str = "keep-last, keep-within, hourly, daily, weekly, expire-turns, expire-stopped, \
+     expire-sleeping, expire-snapshots, expire-templates, expire-images";
 
 #[derive(Debug, Clone, Args)]
 pub struct UpkeepOptions {
@@ -79,6 +79,9 @@ fn parse_rule(text: &str) -> Result<SetRule, String> {
             "weekly" => keep.weekly = count()?,
             "expire-turns" => expire.turns_ms = ms()?,
             "expire-stopped" => expire.stopped_ms = ms()?,
+            "expire-sleeping" => expire.sleeping_ms = ms()?,
+            "expire-snapshots" => expire.snapshots_ms = ms()?,
+            "expire-templates" => expire.templates_ms = ms()?,
             "expire-images" => expire.images_ms = ms()?,
             _ => return Err(format!("unknown key {key:?}; the keys are {RULE_KEYS}")),
         }

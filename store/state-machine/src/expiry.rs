@@ -14,7 +14,7 @@ use crate::records::{ManifestRow, SandboxState};
 
 const VERSION: u8 = 1;
 /// Marks are this many to a lifetime, so things expire at most a sixteenth late.
-const MARKS_PER_LIFETIME: u64 = 16;
+pub(crate) const MARKS_PER_LIFETIME: u64 = 16;
 /// The most marks of a row. The oldest one goes first.
 const MAX_MARKS: usize = 64;
 const MIN_MARK_BYTES: usize = 2;

@@ -203,6 +203,11 @@ pub fn sandbox_ages(id: &SandboxId) -> Vec<u8> {
     key(Table::Ages, &[b"s", &id.0])
 }
 
+/// → the sleep of a sandbox, or the last use of a snapshot or a template: see [`crate::rest`].
+pub fn idle_ages(id: &SandboxId) -> Vec<u8> {
+    key(Table::Ages, &[b"z", &id.0])
+}
+
 pub fn image_ages(name: &str) -> Vec<u8> {
     key(Table::Ages, &[b"i", name.as_bytes()])
 }

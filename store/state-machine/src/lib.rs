@@ -82,6 +82,7 @@ pub mod placement;
 mod records;
 mod refusal;
 mod reply;
+pub mod rest;
 pub mod retention;
 mod shard;
 pub mod supervisor;

@@ -27,6 +27,8 @@ const VERSION: u8 = 1;
 /// Adds `auto` and `expire` to each rule. Only written if a rule is automatic, since older releases
 /// cannot read it.
 const AUTO_VERSION: u8 = 2;
+/// Adds the times of sleeping sandboxes, snapshots and templates. Only written if a rule has one.
+const IDLE_VERSION: u8 = 3;
 /// The most rules in a cluster.
 pub const MAX_RULES: usize = 4096;
 const HOUR_MS: u64 = 3_600_000;
@@ -48,7 +50,12 @@ pub struct RetentionRules {
 impl RetentionRules {
     pub fn encode(&self) -> Vec<u8> {
         let has_auto = self.has_automatic();
-        let mut w = Writer::versioned(if has_auto { AUTO_VERSION } else { VERSION });
+        let has_idle = self.has_idle_times();
+        let mut w = Writer::versioned(match (has_auto, has_idle) {
+            (false, _) => VERSION,
+            (true, false) => AUTO_VERSION,
+            (true, true) => IDLE_VERSION,
+        });
         w.varint(self.version);
         w.varint(self.rules.len() as u64);
         for rule in &self.rules {
@@ -82,6 +89,11 @@ impl RetentionRules {
                     for ms in [expire.turns_ms, expire.stopped_ms, expire.images_ms] {
                         w.varint(ms);
                     }
+                    if has_idle {
+                        for ms in [expire.sleeping_ms, expire.snapshots_ms, expire.templates_ms] {
+                            w.varint(ms);
+                        }
+                    }
                 });
             }
         }
@@ -89,8 +101,10 @@ impl RetentionRules {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, ReadError> {
-        let has_auto = bytes.first() == Some(&AUTO_VERSION);
-        let format = if has_auto { AUTO_VERSION } else { VERSION };
+        let format = match bytes.first() {
+            Some(&format @ (AUTO_VERSION | IDLE_VERSION)) => format,
+            _ => VERSION,
+        };
         let mut r = Reader::versioned("retention rules", bytes, format)?;
         let version = r.varint()?;
         let mut rules: Vec<Rule> = Vec::new();
@@ -119,8 +133,8 @@ impl RetentionRules {
                 weekly: r.varint_u32()?,
                 within_ms: r.varint()?,
             };
-            let expire = if has_auto {
-                r.option(read_expiry)?
+            let expire = if format >= AUTO_VERSION {
+                r.option(|r| read_expiry(r, format))?
             } else {
                 None
             };
@@ -142,6 +156,10 @@ impl RetentionRules {
 
     pub fn has_automatic(&self) -> bool {
         self.rules.iter().any(|rule| rule.auto)
+    }
+
+    pub fn has_idle_times(&self) -> bool {
+        (self.rules.iter()).any(|rule| rule.auto && rule.expire.has_idle_times())
     }
 
     pub fn has_team_rule(&self) -> bool {
@@ -197,11 +215,15 @@ impl RetentionRules {
     }
 }
 
-fn read_expiry(r: &mut Reader<'_>) -> Result<Expiry, FormatError> {
+fn read_expiry(r: &mut Reader<'_>, format: u8) -> Result<Expiry, FormatError> {
+    let mut read = |since: u8| if format >= since { r.varint() } else { Ok(0) };
     Ok(Expiry {
-        turns_ms: r.varint()?,
-        stopped_ms: r.varint()?,
-        images_ms: r.varint()?,
+        turns_ms: read(AUTO_VERSION)?,
+        stopped_ms: read(AUTO_VERSION)?,
+        images_ms: read(AUTO_VERSION)?,
+        sleeping_ms: read(IDLE_VERSION)?,
+        snapshots_ms: read(IDLE_VERSION)?,
+        templates_ms: read(IDLE_VERSION)?,
     })
 }
 

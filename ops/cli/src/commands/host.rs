@@ -280,7 +280,7 @@ async fn drain_host(client: &Client, ui: Ui, host: &str, dry_run: bool) -> Resul
     // A sandbox whose move waits counts for its new host already.
     let may_run_sandboxes = |host: &&&HostInfo| host.sandboxes > 0 || host.state == "draining";
     if let Some(drained) = meant.iter().find(may_run_sandboxes) {
-        let mut sandboxes = client.ask(&calls::list_sandboxes()).await?;
+        let mut sandboxes = client.ask(&calls::list_living_sandboxes()).await?;
         sandboxes.retain(|sandbox| sandbox.host.as_ref() == Some(&drained.name));
         warnings.extend(sandboxes.iter().filter_map(describe_drain_risk));
         // A host of an older release reports no memory, and has no plan.

@@ -10,6 +10,7 @@ pub(crate) mod command;
 mod compose;
 pub(crate) mod console;
 mod container_options;
+pub(crate) mod df;
 pub(crate) mod docker;
 pub(crate) mod egress;
 pub(crate) mod events;

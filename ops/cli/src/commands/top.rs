@@ -26,7 +26,7 @@ pub(crate) struct TopArgs {
 
 pub(crate) async fn run(args: TopArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
     loop {
-        let mut sandboxes = client.ask(&calls::list_sandboxes()).await?;
+        let mut sandboxes = client.ask(&calls::list_living_sandboxes()).await?;
         sandboxes.retain(|s| s.state != SandboxState::Dead);
         // The sandbox with the longest recent wait for a checkpoint comes first.
         sandboxes.sort_by_key(|s| Reverse(s.activity.exposed_us.iter().max().copied()));

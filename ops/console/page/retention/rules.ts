@@ -92,6 +92,9 @@ export function describeRule({ keep, auto, expire }: Omit<Rule, "scope">): strin
   const deleted = join([
     expire?.turns_ms && `turns after ${formatSpan(expire.turns_ms)}`,
     expire?.stopped_ms && `stopped sandboxes after ${formatSpan(expire.stopped_ms)}`,
+    expire?.sleeping_ms && `sleeping sandboxes after ${formatSpan(expire.sleeping_ms)}`,
+    expire?.snapshots_ms && `unused snapshots after ${formatSpan(expire.snapshots_ms)}`,
+    expire?.templates_ms && `unused templates after ${formatSpan(expire.templates_ms)}`,
     expire?.images_ms && `unused images after ${formatSpan(expire.images_ms)}`,
   ]);
   const applied = auto

@@ -163,10 +163,6 @@ async fn find_image(gateway: &Gateway, template: &str) -> Result<Option<ImageInf
 
 /// Starts the time-out once the sandbox is ready, so that a short one cannot end a slow creation.
 async fn begin_timeout(sandbox: &Sandbox, timeout_s: Option<u32>) -> Result<Record> {
-    sandbox
-        .gateway
-        .signers
-        .add((sandbox.id.clone(), sandbox.gateway.token_id().into()));
     let begun = sandbox.update_record(|record| {
         (record.end_ms, record.timeout_s) = (compute_end_ms(timeout_s), timeout_s);
         sandbox.note_token(record);

@@ -72,10 +72,10 @@ pub(super) async fn list_sandboxes(
     Query(page): Query<Page>,
 ) -> Result<Response> {
     let is_wanted = filter.compile()?;
-    let mut records = gateway.list_records().await?;
+    let mut records = gateway.list_records(|_, record| is_wanted(record)).await?;
     let infos: Vec<SandboxInfo> = gateway.host.ask(calls::list_sandboxes()).await?;
     let infos: HashMap<_, _> = infos.iter().map(|s| (s.name.as_str(), s)).collect();
-    records.retain(|(id, record)| is_wanted(record) && infos.contains_key(id.as_str()));
+    records.retain(|(id, _)| infos.contains_key(id.as_str()));
     let incidents = read_incidents(&gateway, None).await?;
     Ok(page.answer(records, |id, record| {
         let sandbox = Sandbox {

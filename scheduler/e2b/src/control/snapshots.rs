@@ -11,12 +11,13 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tidepool_host_client::calls;
 use tidepool_proto::api::ForkRequest;
+use tidepool_proto::api::space::UsageKind;
 
 use crate::control::documents::{Options, Page};
 use crate::error::{Code, Error, Result, allow};
-use crate::gateway::Gateway;
+use crate::gateway::{Gateway, check_image_name};
 use crate::host::generate_id;
-use crate::record::{Phase, Record, now_ms};
+use crate::record::{Phase, Record, now_ms, strip_default_tag};
 use crate::sandbox::Sandbox;
 use crate::templates;
 
@@ -79,16 +80,15 @@ pub(super) async fn list_snapshots(
     Query(filter): Query<Filter>,
     Query(page): Query<Page>,
 ) -> Result<Response> {
-    let mut records = gateway.list_records().await?;
-    records.retain(|(id, record)| {
+    let records = gateway.list_records(|id, record| {
         // Without a name in the filter, every snapshot matches by its own id.
-        is_snapshot_called(filter.name.as_ref().unwrap_or(id), id, record)
+        is_snapshot_called(filter.name.as_deref().unwrap_or(id), id, record)
             && filter
                 .sandbox
                 .as_ref()
                 .is_none_or(|of| *of == record.template)
     });
-    Ok(page.answer(records, describe_snapshot))
+    Ok(page.answer(records.await?, describe_snapshot))
 }
 
 pub(super) async fn delete_snapshot(
@@ -98,7 +98,11 @@ pub(super) async fn delete_snapshot(
     if templates::delete_template(&gateway, &which).await? {
         return Ok(StatusCode::NO_CONTENT);
     }
-    let snapshots = list_called(&gateway, &which).await?;
+    let snapshots = match read_snapshot(&gateway, strip_default_tag(&which)).await? {
+        // Only a snapshot with a name can have a successor that has inherited its id.
+        Some(found) if found.1.name.is_none() => vec![found],
+        _ => list_called(&gateway, &which).await?,
+    };
     if snapshots.is_empty() {
         return Err(describe_missing_template(&which));
     }
@@ -118,9 +122,24 @@ async fn remove_snapshots(gateway: &Arc<Gateway>, snapshots: Vec<(String, Record
 /// Lists the snapshots whose id or name is `which`, newest first. Requests that came at the same
 /// time, or to an older release, may have left several.
 async fn list_called(gateway: &Gateway, which: &str) -> Result<Vec<(String, Record)>> {
-    let mut records = gateway.list_records().await?;
-    records.retain(|(id, record)| is_snapshot_called(which, id, record));
+    let mut records = Vec::new();
+    for id in gateway.look_up_snapshots(which).await? {
+        records.extend(read_snapshot(gateway, &id).await?);
+    }
+    records.sort_by(|(a, of_a), (b, of_b)| (of_b.started_ms, b).cmp(&(of_a.started_ms, a)));
     Ok(records)
+}
+
+/// Reads a snapshot by its own id, which needs no index.
+async fn read_snapshot(gateway: &Gateway, id: &str) -> Result<Option<(String, Record)>> {
+    let is_id = UsageKind::of_gateway_name(id) == Some(UsageKind::Snapshots);
+    if !is_id || check_image_name(id).is_err() {
+        return Ok(None);
+    }
+    let read = gateway.host.ask(calls::read_annotation(id)).await;
+    let record = allow(Code::NotFound, read)?.and_then(|found| Record::decode(&found.text));
+    let snapshot = record.filter(|record| record.phase == Phase::Snapshot);
+    Ok(snapshot.map(|record| (id.to_owned(), record)))
 }
 
 /// Finds the newest snapshot whose id or name is `which`.
@@ -128,7 +147,10 @@ pub(super) async fn find_snapshot(
     gateway: &Arc<Gateway>,
     which: &str,
 ) -> Result<(Sandbox, Record)> {
-    let newest = list_called(gateway, which).await?.into_iter().next();
+    let newest = match read_snapshot(gateway, strip_default_tag(which)).await? {
+        None => list_called(gateway, which).await?.into_iter().next(),
+        found => found,
+    };
     let (id, record) = newest.ok_or_else(|| describe_missing_template(which))?;
     Ok((Sandbox::new(gateway, &id)?, record))
 }
@@ -140,16 +162,8 @@ fn describe_missing_template(which: &str) -> Error {
     ))
 }
 
-/// Removes a tag that means the same as no tag.
-fn strip_default_tag(name: &str) -> &str {
-    let stripped = [":default", ":latest"].map(|tag| name.strip_suffix(tag));
-    stripped.into_iter().flatten().next().unwrap_or(name)
-}
-
 fn is_snapshot_called(which: &str, id: &str, record: &Record) -> bool {
-    let name = record.name.as_deref().map(strip_default_tag);
-    let names = [Some(id), record.inherited_id.as_deref(), name];
-    record.phase == Phase::Snapshot && names.contains(&Some(strip_default_tag(which)))
+    (record.list_snapshot_names(id)).any(|name| name == strip_default_tag(which))
 }
 
 fn find_public_id<'a>(id: &'a str, record: &'a Record) -> &'a str {

@@ -17,10 +17,10 @@ use tidepool_proto::api::files::FileQuery;
 use crate::admission::{Holder, find_team_of};
 use crate::error::{Code, Error, Result};
 use crate::gateway::{Gateway, find_header, is_same_secret};
+use crate::index::Signer;
 use crate::ports::find_target;
 use crate::record::now_ms;
 use crate::sandbox::Sandbox;
-use crate::signers::Signer;
 
 const DEFAULT_USER: &str = "user";
 /// These calls do not count against a team's rate of requests.
@@ -160,12 +160,13 @@ impl FileUrl {
                 ),
             )
         };
+        let (signers, all) = (&gateway.signers, gateway.directory());
         let signer = match find_target(&request.headers) {
             Some((id, _)) if find_team_of(id).is_none() => {
                 Some((id.to_owned(), String::new())).filter(has_signed)
             }
-            Some((id, _)) => gateway.signers.find(|s| s.0 == id && has_signed(s)).await?,
-            None => gateway.signers.find(has_signed).await?,
+            Some((id, _)) => signers.find(all, |s| s.0 == id && has_signed(s)).await?,
+            None => signers.find(all, has_signed).await?,
         };
         signer.ok_or_else(|| Code::Unauthenticated.because("invalid signature"))
     }

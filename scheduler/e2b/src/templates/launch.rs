@@ -62,7 +62,12 @@ pub(crate) async fn find_snapshot_of_build(
         return Ok(None);
     };
     let name = name_snapshot(&build.id);
-    let annotation = gateway.host.ask(calls::read_annotation(&name)).await?;
+    let read = gateway.host.ask(calls::read_annotation(&name)).await;
+    let annotation = allow(Code::NotFound, read)?.ok_or_else(|| {
+        Code::NotFound.because(format!(
+            "the build of template {reference:?} has expired or was removed; build it again"
+        ))
+    })?;
     let launch = serde_json::from_str(&annotation.text);
     let launch = launch.map_err(|e| Code::Failed.because(format!("{name} is damaged: {e}")))?;
     Ok(Some(BuildSnapshot { name, launch }))

@@ -10,13 +10,15 @@ use axum::{Json, Router};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tidepool_basics::tasks;
+use tidepool_host_client::calls;
 
 use super::build::{Definition, TemplateBuild};
 use super::record::{
     Build, DEFAULT_TAG, Resources, Status, TemplateRecord, check_name, split_reference,
 };
-use super::template::{Template, list_templates};
+use super::template::{Template, list_templates, name_snapshot};
 use super::uploads::offer_upload;
+use crate::error::allow;
 use crate::error::{Code, Error, Result};
 use crate::gateway::{ENVD_VERSION, Gateway};
 use crate::record::{format_time, now_ms};
@@ -368,10 +370,15 @@ pub(crate) async fn find_template_id(
         return Ok(None);
     };
     let template = Template::new(gateway, &name);
-    let is_usable = |record: &TemplateRecord| match &tag {
-        Some(tag) => record.resolve_tag(Some(tag)).is_some(),
-        None => record.builds.iter().any(|b| b.status == Status::Ready),
+    let Some(record) = template.find_record().await? else {
+        return Ok(None);
     };
-    let record = template.find_record().await?;
-    Ok(record.filter(is_usable).map(|_| template.id))
+    let build = record.resolve_tag(tag.as_deref());
+    let is_ready = |build: &&Build| tag.is_none() && build.status == Status::Ready;
+    let Some(build) = build.or_else(|| record.builds.iter().rfind(is_ready)) else {
+        return Ok(None);
+    };
+    // A retention rule may have removed the build alone.
+    let read = calls::read_annotation(&name_snapshot(&build.id));
+    Ok(allow(Code::NotFound, gateway.host.ask(read).await)?.map(|_| template.id))
 }

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use tidepool_host_client::calls;
-use tidepool_proto::api::{BuildBase, BuildEvent, BuildImage, CreateSandbox, ForkRequest};
+use tidepool_proto::api::{
+    Annotation, BuildBase, BuildEvent, BuildImage, CreateSandbox, ForkRequest,
+};
 
 use super::record::TemplateRecord;
 use crate::error::{Code, Result, allow};
@@ -156,7 +158,8 @@ pub(super) async fn list_templates(
     gateway: &Arc<Gateway>,
 ) -> Result<Vec<(Template, TemplateRecord)>> {
     let mut all = Vec::new();
-    for annotation in gateway.list_annotations().await? {
+    let is_template = |a: &Annotation| serde_json::from_str::<TemplateRecord>(&a.text).is_ok();
+    for annotation in gateway.list_annotations(is_template).await? {
         if let Ok(mut record) = serde_json::from_str::<TemplateRecord>(&annotation.text) {
             record.fail_silent_builds(now_ms());
             all.push((Template::new(gateway, &record.name), record));

@@ -9,6 +9,7 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use tidepool_basics::tasks;
 use tidepool_proto::ErrorKind;
+use tidepool_proto::api::space::ImageCache;
 use tidepool_proto::api::*;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -19,6 +20,7 @@ use crate::cluster::evacuation::leave_machine;
 use crate::cluster::rebalance;
 use crate::daemon::Daemon;
 use crate::error::{HostError, Result};
+use crate::host::space::measure_own_images;
 use crate::membership::peers::FORWARDED;
 use crate::notices::remove_marker;
 
@@ -30,6 +32,7 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Daemon>> {
         .routes(routes!(list_hosts))
         .routes(routes!(invite_hosts))
         .routes(routes!(give_key))
+        .routes(routes!(measure_images))
         .routes(routes!(open_detour))
         .routes(routes!(change_host))
         .routes(routes!(plan_drain))
@@ -93,6 +96,15 @@ async fn invite_hosts(
 )]
 async fn give_key(State(daemon): WithDaemon, secret: String) -> Result<String> {
     daemon.fleet()?.give_key(&secret)
+}
+
+/// Measures the images on this host's disk.
+#[utoipa::path(
+    get, path = "/v1/hosts/images", tag = "between hosts",
+    responses((status = 200, body = ImageCache)),
+)]
+async fn measure_images(State(daemon): WithDaemon) -> Result<Json<ImageCache>> {
+    measure_own_images(&daemon.host).await.map(Json)
 }
 
 /// Connects a host to the API of another one, which it cannot reach itself.

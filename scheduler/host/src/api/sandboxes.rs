@@ -15,6 +15,7 @@ use tidepool_basics::tasks;
 use tidepool_host_client::{ACTOR, Call, calls};
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::*;
+use tidepool_proto::teams::is_visible;
 use tidepool_runtime::SignalScope;
 use tokio::sync::mpsc;
 use utoipa::ToSchema;
@@ -156,20 +157,24 @@ async fn import_image(
 
 /// Lists the sandboxes of all hosts.
 ///
-/// Without parameters it lists all, oldest first. With any of them it lists a page, in an order
+/// Without parameters it lists all, oldest first. With `after`, `until` or `limit` it
+/// lists a page, in an order
 /// that never changes. A page that is shorter than its limit is the last one.
 #[utoipa::path(
     get, path = "/v1/sandboxes", tag = "sandboxes",
-    params(SandboxRange), responses((status = 200, body = Vec<SandboxInfo>)),
+    params(SandboxRange, SandboxFilter), responses((status = 200, body = Vec<SandboxInfo>)),
 )]
 async fn list_sandboxes(
     State(host): WithHost,
     actor: Actor,
     headers: HeaderMap,
     Query(range): Query<SandboxRange>,
+    Query(filter): Query<SandboxFilter>,
 ) -> Result<Json<Vec<SandboxInfo>>> {
     let listed = if headers.contains_key(FORWARDED) {
         listing::list_held_here(&host, &range).await
+    } else if filter.living {
+        listing::list_held_everywhere(&host, actor.team()).await
     } else if range == SandboxRange::default() {
         listing::list_everywhere(&host, actor.team()).await
     } else {
@@ -221,9 +226,8 @@ async fn show_sandbox(
     responses((status = 200, body = Vec<Annotation>)),
 )]
 async fn list_annotations(State(host): WithHost, actor: Actor) -> Result<Json<Vec<Annotation>>> {
-    annotations::list_annotations(&host, actor.team())
-        .await
-        .map(Json)
+    let select = |found: Annotation| is_visible(actor.team(), &found.sandbox).then_some(found);
+    annotations::list_annotations(&host, select).await.map(Json)
 }
 
 /// Reads the annotation of a sandbox.

@@ -11,6 +11,7 @@ use tidepool_host_client::MAX_DOCUMENT;
 use tidepool_proto::NodeId;
 use tidepool_proto::api::overview::RulePreview;
 use tidepool_proto::api::retention::*;
+use tidepool_proto::api::space::SpaceReport;
 use tidepool_proto::api::store::*;
 use tidepool_proto::api::{EmptyResult, Event};
 use tidepool_store_client::operator::{gc, nodes, plan, preview, retention};
@@ -21,6 +22,7 @@ use super::actor::Actor;
 use super::responses::{Done, LINES, stream_work};
 use crate::daemon::Daemon;
 use crate::error::Result;
+use crate::host::space::measure_all_images;
 
 type WithDaemon = State<Arc<Daemon>>;
 
@@ -33,6 +35,7 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Daemon>> {
         .merge(super::certificates::list_routes())
         .routes(routes!(show_scrub))
         .routes(routes!(start_scrub))
+        .routes(routes!(show_space))
         .routes(routes!(show_gc))
         .routes(routes!(run_gc))
         .routes(routes!(list_rules))
@@ -132,6 +135,20 @@ async fn start_scrub(
 ) -> Result<Json<NodeScrub>> {
     let store = daemon.require_operator()?;
     Ok(Json(nodes::start_scrub(store, node, &request).await?))
+}
+
+/// Shows the stored bytes by kind and by team, and the images on each host.
+///
+/// The stored bytes are those of the last collection.
+#[utoipa::path(
+    get, path = "/v1/store/space", tag = "store",
+    responses((status = 200, body = SpaceReport)),
+)]
+async fn show_space(State(daemon): WithDaemon) -> Result<Json<SpaceReport>> {
+    Ok(Json(SpaceReport {
+        store: gc::read_usage(daemon.require_operator()?).await?,
+        hosts: measure_all_images(&daemon.host).await?,
+    }))
 }
 
 /// Shows the running or the last collection.

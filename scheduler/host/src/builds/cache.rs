@@ -140,7 +140,10 @@ impl Cache<'_> {
             kept: 0,
             applied: request.apply,
         };
-        let mut records = store.client.images().await?;
+        let records = store
+            .client
+            .list_images_with(BUILD_CACHE_PREFIX, usize::MAX);
+        let mut records = records.await?;
         records.retain(|(name, _)| {
             name.strip_prefix(BUILD_CACHE_PREFIX)
                 .is_some_and(|rest| is_visible(self.team, rest))

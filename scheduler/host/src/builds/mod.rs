@@ -38,6 +38,8 @@ use crate::teams::Team;
 static BUILD_SLOTS: Semaphore = Semaphore::const_new(32);
 /// When this daemon last looked for the sandboxes of dead builds.
 static LAST_SWEEP: parking_lot::Mutex<Option<Instant>> = parking_lot::Mutex::new(None);
+/// The most sandboxes of a cluster in which builds start sweeps.
+const MAX_SWEPT: u64 = 1000;
 const SWEEP_PAUSE: Duration = Duration::from_secs(15 * 60);
 const RENEWAL_PAUSE: Duration = Duration::from_millis(GRACE_MS / 3);
 /// The builder walks trees by recursion.
@@ -197,13 +199,19 @@ pub(crate) async fn end_commands(host: &Host) {
     }
 }
 
-fn sweep_if_due(host: &Host) {
+/// A sweep reads all records, so in a large cluster only `build prune` makes one.
+fn sweep_if_due(host: &Arc<Host>) {
     let mut last = LAST_SWEEP.lock();
     if last.is_some_and(|at| at.elapsed() < SWEEP_PAUSE) {
         return;
     }
     *last = Some(Instant::now());
-    tasks::spawn(sweep_sandboxes(HostClient::on_socket(&host.config.socket)));
+    let host = host.clone();
+    tasks::spawn(async move {
+        if (host.sandboxes.count_all().await).is_ok_and(|count| count <= MAX_SWEPT) {
+            sweep_sandboxes(HostClient::on_socket(&host.config.socket)).await;
+        }
+    });
 }
 
 async fn sweep_sandboxes(client: HostClient) {

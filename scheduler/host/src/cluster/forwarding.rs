@@ -4,10 +4,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, Query, Request, State};
+use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use tidepool_proto::ErrorKind;
+use tidepool_proto::api::RemoveQuery;
 use tidepool_proto::hosts::HostState;
 
 use crate::error::Result;
@@ -29,6 +31,11 @@ async fn is_restarting(host: &Host, remote: &RemoteSandbox) -> bool {
         info.holder
             .is_some_and(|holder| holder.is_restarting() && holder.state != HostState::Lost.code())
     })
+}
+
+fn asks_to_forget(request: &Request) -> bool {
+    request.method() == Method::DELETE
+        && Query::<RemoveQuery>::try_from_uri(request.uri()).is_ok_and(|query| query.forget)
 }
 
 /// Sends a request for a sandbox to the host that has it, or lets this one answer.
@@ -57,8 +64,13 @@ pub(crate) async fn forward(
         };
         match membership.peers.connect(remote.addr).await {
             Ok(connection) => {
+                let is_deletion = parameters.len() == 1 && asks_to_forget(&request);
                 let response = connection.send(request).await;
-                return response.unwrap_or_else(IntoResponse::into_response);
+                let response = response.unwrap_or_else(IntoResponse::into_response);
+                if is_deletion && response.status().is_success() {
+                    host.sandboxes.forget_removed(remote.id);
+                }
+                return response;
             }
             Err(_) if is_restarting(&host, &remote).await => {
                 until = Instant::now() + WAIT;

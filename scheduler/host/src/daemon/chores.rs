@@ -6,11 +6,13 @@ use std::time::Duration;
 use tidepool_basics::tasks;
 
 use super::cpu_shares::start_sharing_cpus;
-use super::expiry::keep_expiring;
+use super::expiry::{keep_expiring, keep_following_gateway_records};
 use super::idle_sandboxes::keep_finding_idle;
 use super::images::{keep_evicting_images, keep_removing_layers};
 use super::pressure::keep_relieving_memory;
-use super::upkeep::{keep_following_upkeep, keep_stopping_paused};
+use super::upkeep::{
+    keep_following_upkeep, keep_forgetting_sandboxes, keep_marking_sleepers, keep_stopping_paused,
+};
 use crate::cluster::mover::keep_moving_sandboxes;
 use crate::host::Host;
 use crate::operations::deaths::retry_comebacks;
@@ -32,6 +34,9 @@ pub(super) fn start_chores(host: &Arc<Host>) {
     tasks::spawn(keep_discarding_ready(host.clone()));
     tasks::spawn(keep_moving_sandboxes(host.clone()));
     tasks::spawn(keep_expiring(host.clone()));
+    tasks::spawn(keep_following_gateway_records(host.clone()));
+    tasks::spawn(keep_marking_sleepers(host.clone()));
+    tasks::spawn(keep_forgetting_sandboxes(host.clone()));
     tasks::spawn(keep_sharing_disk_space(host.clone()));
     tasks::spawn(keep_retrying_deletions(host.clone()));
     tasks::spawn(keep_retrying_comebacks(host.clone()));

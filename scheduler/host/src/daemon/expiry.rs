@@ -1,17 +1,16 @@
 //! Puts sandboxes to sleep or removes them at the end of their time to live. `chores.rs` starts the
 //! loop on each host, but only one host of a domain watches. See `docs/design/89-lifetimes.md`.
 
-use std::collections::HashMap;
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tidepool_host_client::{ACTOR, ClientError, HostClient, calls};
+use tidepool_proto::api::OnExpiry;
 use tidepool_proto::api::events::OWN_ACTOR;
-use tidepool_proto::api::{Lifetime, OnExpiry};
-use tidepool_proto::hosts::HostState;
-use tidepool_proto::{ErrorKind, ErrorReason, SandboxId, TurnNo, needs};
+use tidepool_proto::hosts::{Host as HostRecord, HostState};
+use tidepool_proto::{ErrorKind, ErrorReason, needs};
 use tidepool_scheduler_core::expiry::{ExpiryWatch, Sighting};
-use tidepool_store_client::SandboxRecord as StoredSandbox;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -19,22 +18,16 @@ use crate::clock::now_ms;
 use crate::error::Result;
 use crate::events::NewEvent;
 use crate::host::Host;
-use crate::operations::lifetimes::{confirm_expiry, may_have_lifetimes};
-use crate::sandbox::record::SandboxRecord;
+use crate::operations::lifetimes::confirm_expiry;
 use crate::state::lease;
 
 const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
-/// The longest pause in a domain with few sandboxes.
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 /// The pause of a host that leaves the watch to another.
 const STANDBY_PAUSE: Duration = Duration::from_secs(5);
-/// A pause is this many times as long as the listings before it.
-const PAUSE_FACTOR: u32 = 50;
-/// While no sandbox can expire, a pause is at least this long for each record.
-const IDLE_PAUSE_PER_RECORD: Duration = Duration::from_millis(5);
-/// The time between two listings in a domain that has announced no time to live.
-const UNANNOUNCED_PAUSE: Duration = Duration::from_secs(600);
-/// A listing that is this much later than the last ones suggest counts as an outage.
+/// A pause is this many times as long as the readings before it.
+const PAUSE_FACTOR: u32 = 20;
+/// A reading that is this much later than the last ones suggest counts as an outage.
 const STALL: Duration = Duration::from_secs(3);
 /// Sandboxes that expire at the same time. Each may take a checkpoint.
 const PARALLEL_EXPIRIES: usize = 8;
@@ -52,44 +45,54 @@ pub(super) async fn keep_expiring(host: Arc<Host>) {
                 let is_late = lease::now() - before_pause > pause + STALL + 4 * durations[1];
                 watcher.expire_due(&sightings, (!is_late).then_some(pause));
                 durations = [durations[1], lease::now() - began];
-                let records = watcher.lifetimes.len() as u32;
-                pause = choose_pause(durations, records, sightings.is_empty());
+                // One slow reading must not cause a long pause.
+                let by_cost = durations[0].min(durations[1]) * PAUSE_FACTOR;
+                pause = by_cost.clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
             }
             Ok(None) => {
                 watcher.watch = ExpiryWatch::default();
-                watcher.lifetimes.clear();
-                watcher.listed_at = None;
                 pause = STANDBY_PAUSE;
             }
             Err(e) => {
                 tracing::debug!(error = %e, "cannot check the times to live");
-                // The next listing is then the first sight of each sandbox.
+                // The next reading is then the first sight of each sandbox.
                 watcher.watch = ExpiryWatch::default();
             }
         }
     }
 }
 
-/// Chooses the pause after two listings of these `durations`.
-fn choose_pause(durations: [Duration; 2], records: u32, is_idle: bool) -> Duration {
-    let by_records = IDLE_PAUSE_PER_RECORD * records;
-    // One slow listing must not cause a long pause, and neither must a slow machine.
-    let by_cost = durations[0].min(durations[1]) * PAUSE_FACTOR;
-    let pause = by_cost.clamp(SHORTEST_PAUSE, LONGEST_PAUSE + by_records);
-    if is_idle {
-        pause.max(by_records)
-    } else {
-        pause
+/// Lets a host with a gateway enforce the time-outs of recent sandboxes too, whatever happens to
+/// the host that watches.
+pub(super) async fn keep_following_gateway_records(host: Arc<Host>) {
+    if host.config.e2b.is_none() {
+        return;
     }
+    loop {
+        if !host.catalog.is_watcher()
+            && let Err(e) = host.update_catalog(false).await
+        {
+            tracing::debug!(error = %e, "cannot check the time-outs of sandboxes");
+        }
+        tokio::time::sleep(SHORTEST_PAUSE).await;
+    }
+}
+
+/// Chooses the host that watches. A new watcher reads all records, so spot hosts come last.
+fn choose_watcher(hosts: &[HostRecord]) -> Option<&HostRecord> {
+    let need = [needs::WATCH.into()];
+    let is_able = |host: &&HostRecord| {
+        HostState::of(host.state).is_some_and(HostState::has_lease) && host.meets(&need)
+    };
+    let able = hosts.iter().filter(is_able);
+    // The store forgets a lost spot host soonest, and a host with a store node never.
+    let memory = |host: &HostRecord| Reverse(host.forget_after_s.wrapping_sub(1));
+    able.min_by_key(|host| (host.is_restarting(), memory(host), &host.id))
 }
 
 pub(super) struct Watcher {
     host: Arc<Host>,
     watch: ExpiryWatch,
-    /// By sandbox: the last version of its record, and the lifetime that can end in that version.
-    lifetimes: HashMap<SandboxId, (u64, Option<Lifetime>)>,
-    /// The time of the last listing.
-    listed_at: Option<Duration>,
     /// Each task returns its sandbox if it has failed.
     expiries: JoinSet<Option<Sighting>>,
     slots: Arc<Semaphore>,
@@ -100,14 +103,12 @@ impl Watcher {
         Self {
             host,
             watch: ExpiryWatch::default(),
-            lifetimes: HashMap::new(),
-            listed_at: None,
             expiries: JoinSet::new(),
             slots: Arc::new(Semaphore::new(PARALLEL_EXPIRIES)),
         }
     }
 
-    /// Takes one listing that follows the last by `passed`, and waits for its expiries.
+    /// Takes one reading that follows the last by `passed`, and waits for its expiries.
     #[cfg(test)]
     pub(super) async fn look_after(&mut self, passed: Duration) {
         let sightings = self.list_sightings().await.unwrap().unwrap();
@@ -119,72 +120,29 @@ impl Watcher {
 
     /// Lists the sandboxes that can expire. Returns `None` if another host watches.
     async fn list_sightings(&mut self) -> Result<Option<Vec<Sighting>>> {
-        if !self.is_responsible().await? {
+        let (host, is_watcher) = (&self.host, self.is_responsible().await?);
+        host.catalog.set_watcher(is_watcher);
+        if !is_watcher {
+            if host.config.e2b.is_none() {
+                host.catalog.reset().await;
+            }
             return Ok(None);
         }
-        if !self.is_listing_due().await {
-            return Ok(Some(Vec::new()));
-        }
-        let all = self.host.store.client.sandboxes().await?;
-        self.listed_at = Some(lease::now());
-        let (earlier, mut sightings) = (std::mem::take(&mut self.lifetimes), Vec::new());
-        // The time of a sandbox does not run during its creation.
-        for stored in all.iter().filter(|stored| stored.last_turn > TurnNo(0)) {
-            let (id, epoch) = (stored.id, stored.epoch);
-            let lifetime = match earlier.get(&id) {
-                Some(&(version, lifetime)) if version == stored.meta_version => lifetime,
-                _ => self.read_lifetime(stored),
-            };
-            self.lifetimes.insert(id, (stored.meta_version, lifetime));
-            sightings.extend(lifetime.map(|lifetime| Sighting {
-                id,
-                epoch,
-                lifetime,
-            }));
-            // A host without a cluster lists from memory, and has no other way to learn of them.
-            if let Some(sandbox) = self.host.sandboxes.get(id) {
-                sandbox.settings.learn_labels(stored);
-            }
-        }
-        Ok(Some(sightings))
+        host.update_catalog(true).await?;
+        Ok(Some(host.catalog.list_sightings()))
     }
 
-    async fn is_listing_due(&self) -> bool {
-        let host = &self.host;
-        // An operator of a separate store sets labels without this host.
-        let needs_labels = host.membership.is_none() && !host.config.store.is_empty();
-        // The restore of single sandboxes from a backup announces nothing.
-        let is_recent = |at: Duration| lease::now() - at < UNANNOUNCED_PAUSE;
-        needs_labels
-            || !self.listed_at.is_some_and(is_recent)
-            || (self.lifetimes.values()).any(|(_, lifetime)| lifetime.is_some())
-            || may_have_lifetimes(host).await
-    }
-
-    /// The watch belongs to the living host with the lowest id. Two watchers would do no harm.
+    /// Two watchers would do no harm.
     async fn is_responsible(&self) -> Result<bool> {
         let Some(membership) = &self.host.membership else {
             return Ok(true);
         };
-        let (mut hosts, need) = (
-            self.host.store.client.hosts().await?,
-            [needs::LIFETIMES.into()],
-        );
-        hosts.retain(|host| HostState::of(host.state).is_some_and(HostState::has_lease));
-        let comes_first = hosts
-            .iter()
-            .all(|other| other.id[..] >= membership.id().0[..] || !other.meets(&need));
-        Ok(comes_first && membership.has_lease())
+        let hosts = self.host.store.client.hosts().await?;
+        let is_chosen = choose_watcher(&hosts).is_none_or(|host| host.id == membership.id().0[..]);
+        Ok(is_chosen && membership.has_lease())
     }
 
-    /// A damaged record has no lifetime. Each request for its sandbox reports the damage.
-    fn read_lifetime(&self, stored: &StoredSandbox) -> Option<Lifetime> {
-        let record = SandboxRecord::open(&self.host.store, stored).ok()??;
-        let is_awake = record.asleep_since_ms.is_none();
-        (record.lifetime).filter(|lifetime| is_awake || lifetime.on_expiry == OnExpiry::Remove)
-    }
-
-    /// `passed` is the pause before the listing, or `None` after an outage.
+    /// `passed` is the pause before the reading, or `None` after an outage.
     fn expire_due(&mut self, sightings: &[Sighting], passed: Option<Duration>) {
         while let Some(ended) = self.expiries.try_join_next() {
             if let Ok(Some(failed)) = ended {
@@ -262,11 +220,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_listings_lengthen_the_pause_only_as_far_as_the_records_justify() {
-        let pause = |ms, records| choose_pause([Duration::from_millis(ms); 2], records, false);
-        assert_eq!(pause(1, 10), SHORTEST_PAUSE);
-        assert_eq!(pause(100, 10).as_secs(), 5);
-        assert_eq!(pause(2000, 10).as_secs(), 10);
-        assert_eq!(pause(2000, 100_000).as_secs(), 100);
+    fn lasting_host_with_a_lease_watches_before_a_spot_host_with_a_lower_id() {
+        let host = |id: u8, state: HostState, forget_after_s| {
+            let mut host = HostRecord {
+                id: vec![id; 16].into(),
+                state: state.code(),
+                forget_after_s,
+                ..HostRecord::default()
+            };
+            host.profile.get_or_insert_default().features = vec![needs::WATCH.into()];
+            host
+        };
+        let (active, lost) = (HostState::Active, HostState::Lost);
+        let mut hosts = [host(1, active, 60), host(2, lost, 0), host(3, active, 0)];
+        assert_eq!(choose_watcher(&hosts), Some(&hosts[2]));
+        hosts[2].profile = None;
+        assert_eq!(choose_watcher(&hosts), Some(&hosts[0]));
     }
 }

@@ -1,13 +1,11 @@
 //! The daemon's care for the images on its host: unfinished fetches and eviction.
 //! `startup.rs` and `chores.rs` call it.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tidepool_proto::TreeId;
-
 use crate::host::Host;
+use crate::host::space::list_images_in_use;
 
 const RESUME_PAUSE: Duration = Duration::from_secs(1);
 const SHORTEST_EVICTION_PAUSE: Duration = Duration::from_millis(200);
@@ -26,11 +24,13 @@ pub(super) async fn resume_images(host: Arc<Host>) {
     }
 }
 
-/// Removes the pulled layers that no image uses, as long as the daemon lives.
+/// Removes the pulled layers that no image uses. One host does so for its whole domain.
 pub(super) async fn keep_removing_layers(host: Arc<Host>) {
     loop {
         tokio::time::sleep(LAYER_REMOVAL_PAUSE).await;
-        if let Err(e) = host.images.puller.remove_unused_layers(None).await {
+        if !host.catalog.is_watcher() {
+            host.images.puller.remove_old_downloads();
+        } else if let Err(e) = host.images.puller.remove_unused_layers(None).await {
             tracing::warn!(error = %e, "cannot remove unused layers");
         }
     }
@@ -56,15 +56,4 @@ pub(super) async fn keep_evicting_images(host: Arc<Host>) {
         }
         evicted_at = Instant::now();
     }
-}
-
-fn list_images_in_use(host: &Host) -> BTreeSet<TreeId> {
-    // In doubt, every sandbox counts as being here.
-    let on_disk = host.sandboxes.list_on_disk();
-    let on_disk = on_disk.unwrap_or_else(|_| host.sandboxes.list());
-    let mut in_use = BTreeSet::new();
-    for sandbox in on_disk.into_iter().chain(host.sandboxes.list_living()) {
-        in_use.extend(sandbox.record.list_images().iter().map(|(_, image)| *image));
-    }
-    in_use
 }

@@ -40,7 +40,7 @@ use crate::builds::end_commands;
 use crate::cluster::fleet::Fleet;
 use crate::error::{HostError, Result, chain};
 use crate::host::Host;
-use crate::host::listing::list_everywhere;
+use crate::host::listing::{count_logical_bytes, list_held_everywhere};
 use crate::kubernetes::KubernetesNode;
 use crate::operations::call_gaps::finish_calls_before_restart;
 use crate::operations::reboot;
@@ -129,8 +129,12 @@ impl Daemon {
         let (store, check) = tokio::join!(self.read_store_status(), self.health.check(true));
         let (mut store, conditions) = (store?, check.conditions);
         store.upkeep = check.upkeep;
-        let all = host.sandboxes.describe_all();
-        let running = all.iter().filter(|s| s.state == SandboxState::Running);
+        let counted = match store.ready {
+            true => host.sandboxes.count_all().await.ok(),
+            false => None,
+        };
+        let living = host.sandboxes.list_living();
+        let running = living.iter().filter(|s| s.state() == SandboxState::Running);
         let mut status = HostStatus {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             host: host.config.choose_host_name(),
@@ -141,7 +145,7 @@ impl Daemon {
             conditions,
             store,
             sandboxes_running: running.count() as u64,
-            sandboxes_total: all.len() as u64,
+            sandboxes_total: counted.unwrap_or_else(|| host.sandboxes.count_known()),
             memory: Some(host.describe_memory()),
             ..HostStatus::default()
         };
@@ -173,15 +177,8 @@ impl Daemon {
 
     /// Adds up the bytes that the live sandboxes of all hosts would need without deduplication.
     async fn count_logical_bytes(&self) -> Result<u64> {
-        let images = self.host.images.list_images(None).await?;
-        let image_bytes = |name: &str| {
-            let image = images.iter().find(|image| image.name == name);
-            image.map_or(0, |image| image.bytes)
-        };
-        let sandboxes = list_everywhere(&self.host, None).await?;
-        let running = sandboxes.iter().filter(|s| s.state != SandboxState::Dead);
-        Ok(running
-            .map(|s| image_bytes(&s.image) + s.checkpoint_bytes)
-            .sum())
+        let mut living = list_held_everywhere(&self.host, None).await?;
+        living.retain(|sandbox| sandbox.state != SandboxState::Dead);
+        count_logical_bytes(&self.host, &living).await
     }
 }

@@ -62,7 +62,9 @@ use crate::models::ModelAccess;
 use crate::notices::NoticeWatch;
 use crate::operations::deaths::handle_deaths;
 use crate::operations::reboot::bring_back_sandboxes;
-use crate::operations::recovery::{recover_sandboxes, remove_unknown_sandboxes};
+use crate::operations::recovery::{
+    learn_own_sandboxes, recover_sandboxes, remove_unknown_sandboxes,
+};
 use crate::state::affiliation::{check_domain, check_store};
 use crate::state::comebacks::Comebacks;
 use crate::state::disk_probe::DiskProbe;
@@ -382,13 +384,13 @@ fn open_membership(
     Membership::open(context.state.root(), guard, member)
 }
 
-/// Learns all sandboxes of the store, adopts those that run here and removes the rest from here.
+/// Adopts the sandboxes that run here, and removes the remains of all others from here.
 async fn take_over_sandboxes(host: &Arc<Host>, succession: Succession) -> Result<()> {
     let topology = host.store.client.topology().await?;
     check_domain(host.state.root(), &host.store.domain)?;
     check_store(host.state.root(), &topology.cluster)?;
     upgrade_state(host).await?;
-    host.sandboxes.learn_all().await?;
+    learn_own_sandboxes(host).await?;
     remove_unknown_sandboxes(host).await?;
     succession.clear_remains(host).await?;
     let mut sandboxes = host.sandboxes.list();

@@ -199,9 +199,10 @@ impl StoreConnection {
         })
     }
 
-    /// Waits until the store answers the read that the daemon begins with.
+    /// Waits until the store answers for each shard with sandboxes.
     async fn wait_for_majority(&self) -> Result<()> {
-        let read = || async { Ok(self.client.sandboxes().await.map(drop)?) };
+        let last = tidepool_proto::SandboxId([u8::MAX; 16]);
+        let read = || async { Ok(self.client.sandboxes_between(last, last).await.map(drop)?) };
         let own_failure = async {
             match &self.node {
                 Some(node) => node.failed().await,

@@ -1,37 +1,94 @@
-//! The host's part of retention: it follows the store's reports, and stops sandboxes that stay
-//! paused. `chores.rs` starts both loops.
+//! The host's part of retention: it follows the store's reports, marks sleeping sandboxes, stops
+//! those that stay paused, and forgets those of other hosts. `chores.rs` starts the loops.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tidepool_proto::api::SandboxState;
+use tidepool_proto::{ErrorKind, SandboxId};
 
+use crate::error::Result;
 use crate::events::NewEvent;
 use crate::host::Host;
+use crate::host::catalog::Sleeper;
 use crate::metrics::METRICS;
 use crate::operations::lifecycle::stop_if_paused_for;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// A pause is at least this many times as long as the listing of sandboxes before it.
-const PAUSE_FACTOR: u32 = 100;
 const LONGEST_PAUSED_CHECK: Duration = Duration::from_secs(30);
+const MARK_INTERVAL: Duration = Duration::from_secs(1);
+const MARKS_AT_A_TIME: usize = 64;
+/// The pause after a failed mark, as while the store lacks the feature.
+const MARK_RETRY: Duration = Duration::from_secs(10);
+/// A host keeps a sandbox that it does not hold for one to two such times after its last request.
+const FORGET_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Updates the metrics of the store, and forgets the sandboxes that have expired there.
+/// Updates the metrics of the store.
 pub(super) async fn keep_following_upkeep(host: Arc<Host>) {
     loop {
-        let mut pause = REPORT_INTERVAL;
         if let Ok(report) = host.store.client.read_upkeep().await {
             METRICS.set_upkeep(&report);
-            // In a cluster, each request for a stopped sandbox asks the store anyway.
-            if report.expires_sandboxes && host.membership.is_none() {
-                let began = Instant::now();
-                match host.sandboxes.learn_all().await {
-                    Ok(()) => pause = pause.max(began.elapsed() * PAUSE_FACTOR),
-                    Err(e) => tracing::debug!(error = %e, "cannot list the sandboxes"),
-                }
+        }
+        tokio::time::sleep(REPORT_INTERVAL).await;
+    }
+}
+
+/// Tells the store which sandboxes sleep, since the store cannot read their records.
+pub(super) async fn keep_marking_sleepers(host: Arc<Host>) {
+    let mut first = SandboxId([0; 16]);
+    loop {
+        tokio::time::sleep(MARK_INTERVAL).await;
+        if !host.catalog.is_watcher() {
+            continue;
+        }
+        for sleeper in host.catalog.list_unmarked(first, MARKS_AT_A_TIME) {
+            first = sleeper.id;
+            if let Err(error) = mark_sleeper(&host, sleeper).await {
+                tracing::debug!(sandbox = %sleeper.id, %error, "cannot note a sleep");
+                tokio::time::sleep(MARK_RETRY).await;
+                break;
             }
         }
-        tokio::time::sleep(pause).await;
+    }
+}
+
+async fn mark_sleeper(host: &Host, sleeper: Sleeper) -> Result<()> {
+    let Sleeper { id, epoch, version } = sleeper;
+    // The record changes before the instance ends, and after the next instance has started.
+    let runs_here = (host.sandboxes.get(id)).is_some_and(|s| s.state() != SandboxState::Dead);
+    if runs_here || (host.membership.is_some() && host.claims.is_wanted(id).await?) {
+        return Ok(());
+    }
+    use ErrorKind::{Conflict, Fenced, NotFound};
+    match host.store.client.mark_asleep(id, epoch, version).await {
+        // The sandbox has changed, which the catalog learns by itself.
+        Err(e) if matches!(e.kind(), Conflict | Fenced | NotFound) => {}
+        marked => marked?,
+    }
+    host.catalog.note_mark(sleeper);
+    Ok(())
+}
+
+/// Keeps the registry small. A host without a cluster answers for all sandboxes from its registry.
+pub(super) async fn keep_forgetting_sandboxes(host: Arc<Host>) {
+    loop {
+        tokio::time::sleep(FORGET_INTERVAL).await;
+        let Some(membership) = &host.membership else {
+            host.sandboxes.forget_unused(|_| true);
+            continue;
+        };
+        // Only this host knows the cause of a death, so that stays as long as its sandbox.
+        let mut dead = Vec::new();
+        host.sandboxes.forget_unused(|sandbox| {
+            let has_died = sandbox.info().last_death.is_some();
+            dead.extend(has_died.then_some(sandbox.id));
+            has_died || membership.find_assignment(sandbox.id).is_some()
+        });
+        for id in dead {
+            if let Ok(None) = host.store.client.sandbox(id).await {
+                host.sandboxes.forget_removed(id);
+            }
+        }
     }
 }
 

@@ -2,14 +2,16 @@
 //!
 //! The store knows which sandboxes exist. Only its host knows the state of a running one.
 
+use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
+use futures::future::try_join_all;
 use tidepool_host_client::calls;
-use tidepool_proto::SandboxId;
 use tidepool_proto::api::{SandboxInfo, SandboxRange, SandboxState};
 use tidepool_proto::hosts::{Host as HostRecord, HostState};
 use tidepool_proto::teams::is_visible;
+use tidepool_proto::{ErrorKind, HostId, SandboxId};
 
 use crate::error::Result;
 use crate::host::Host;
@@ -18,7 +20,7 @@ use crate::sandbox::record::SandboxRecord;
 
 /// The time in which a host has to list its sandboxes.
 const LIST_TIME: Duration = Duration::from_secs(2);
-/// Assignments that are read at the same time.
+/// Assignments or images that are read at the same time.
 const LOOKUPS: usize = 16;
 /// The default and the largest `limit` of a page.
 const MAX_PAGE: u32 = 1000;
@@ -42,6 +44,50 @@ pub(crate) async fn list_living_everywhere(host: &Host) -> Result<Vec<SandboxInf
     let elsewhere = ask_other_hosts(host, &all).await?.into_iter();
     living.extend(elsewhere.filter(|sandbox| sandbox.state != SandboxState::Dead));
     Ok(living)
+}
+
+/// Lists the sandboxes that any host runs or lets wait for memory, oldest first and each once.
+pub(crate) async fn list_held_everywhere(
+    host: &Host,
+    team: Option<&str>,
+) -> Result<Vec<SandboxInfo>> {
+    let all = SandboxRange::default();
+    let mut held = list_held_here(host, &all).await?;
+    held.extend(ask_other_hosts(host, &all).await?);
+    held.retain(|sandbox| is_visible(team, &sandbox.name));
+    // Both hosts of a move may list its sandbox. The newer instance counts.
+    held.sort_by_key(|s| {
+        (
+            s.created_ms,
+            s.id,
+            s.state == SandboxState::Dead,
+            Reverse(s.epoch),
+        )
+    });
+    held.dedup_by_key(|sandbox| sandbox.id);
+    Ok(held)
+}
+
+/// Adds up the bytes that sandboxes would need without deduplication.
+pub(crate) async fn count_logical_bytes(host: &Host, living: &[SandboxInfo]) -> Result<u64> {
+    let mut users: HashMap<&str, u64> = HashMap::new();
+    for sandbox in living {
+        *users.entry(&sandbox.image).or_default() += 1;
+    }
+    let mut bytes = living.iter().map(|sandbox| sandbox.checkpoint_bytes).sum();
+    for batch in Vec::from_iter(users).chunks(LOOKUPS) {
+        let lookups = batch
+            .iter()
+            .map(|(name, _)| host.images.records.look_up_image(name));
+        for (image, (_, count)) in try_join_all(Vec::from_iter(lookups))
+            .await?
+            .iter()
+            .zip(batch)
+        {
+            bytes += image.as_ref().map_or(0, |image| image.bytes) * count;
+        }
+    }
+    Ok(bytes)
 }
 
 /// Counts the sandboxes of each host that shares its name, by its id. A sandbox's description has
@@ -206,25 +252,44 @@ async fn ask_host(
 }
 
 /// Lists as living the sandboxes that the store assigns to `silent` hosts, unless they are
-/// `listed`. It costs a request for each sandbox that no other host runs.
+/// `listed`.
 async fn list_assigned(
     host: &Host,
     range: &SandboxRange,
     silent: &[HostRecord],
     listed: &[SandboxInfo],
 ) -> Result<Vec<SandboxInfo>> {
-    host.sandboxes.learn_all_if_due().await?;
+    let mut open = list_candidates(host, silent).await?;
     let is_in_range = select_range(host, range).await?;
     let listed: HashSet<SandboxId> = listed.iter().map(|sandbox| sandbox.id).collect();
-    let mut open = host.sandboxes.describe_all();
     open.retain(|s| s.state == SandboxState::Dead && is_in_range(s.id) && !listed.contains(&s.id));
     let mut assigned = Vec::new();
     for batch in open.chunks(LOOKUPS) {
         let lookups = batch.iter().map(|s| describe_if_assigned(host, s, silent));
-        let found = futures::future::try_join_all(lookups).await?;
+        let found = try_join_all(lookups).await?;
         assigned.extend(found.into_iter().flatten());
     }
     Ok(assigned)
+}
+
+/// Describes the sandboxes that may be assigned to these hosts.
+async fn list_candidates(host: &Host, holders: &[HostRecord]) -> Result<Vec<SandboxInfo>> {
+    let mut ids = Vec::new();
+    for holder in holders {
+        let id = HostId(holder.id[..].try_into().unwrap_or_default());
+        match host.store.client.list_host_sandboxes(id).await {
+            // The store is of a release that does not list the sandboxes of a host.
+            Err(e) if e.kind() == ErrorKind::Invalid => {
+                host.sandboxes.learn_all_if_due().await?;
+                return Ok(host.sandboxes.describe_all());
+            }
+            listed => ids.extend(listed?),
+        }
+    }
+    ids.sort();
+    ids.dedup();
+    let found = host.sandboxes.learn_each(&ids).await?;
+    Ok(found.iter().map(|s| host.sandboxes.describe(s)).collect())
 }
 
 async fn describe_if_assigned(

@@ -4,12 +4,14 @@
 //! | part | responsibility |
 //! |---|---|
 //! | [`Registry`] | knows the sandboxes of the store, by name and id |
+//! | [`Catalog`] | follows the times to live, the sleepers and the E2B records of the domain |
 //! | [`Launcher`] | starts and ends their copies on this machine |
 //! | [`StartTrials`] | finds out whether starts fail for a cause of this host |
 //! | [`ReadyInstances`] | restores checkpoints ahead of forks and rollbacks |
 //! | [`Claims`] | takes and gives up the right to run a sandbox |
 //! | [`Locator`] | finds the host that answers for a sandbox |
 
+pub(crate) mod catalog;
 mod e2b;
 pub(crate) mod lapses;
 pub(crate) mod launcher;
@@ -20,6 +22,7 @@ pub(crate) mod placement;
 pub(crate) mod predecessor;
 pub(crate) mod ready;
 pub(crate) mod registry;
+pub(crate) mod space;
 pub(crate) mod start_trials;
 
 use std::ops::Deref;
@@ -34,6 +37,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
+use crate::host::catalog::Catalog;
 use crate::host::launcher::Launcher;
 use crate::host::locator::Locator;
 use crate::host::ready::ReadyInstances;
@@ -48,6 +52,7 @@ use crate::sandbox::{Sandbox, TurnState};
 pub struct Host {
     context: Arc<HostContext>,
     pub(crate) sandboxes: Registry,
+    pub(crate) catalog: Catalog,
     pub(crate) launcher: Launcher,
     pub(crate) start_trials: Arc<StartTrials>,
     pub(crate) ready: Arc<ReadyInstances>,
@@ -82,6 +87,7 @@ impl Host {
         let ready = Arc::new(ReadyInstances::new(context.clone(), membership.clone()));
         Self {
             sandboxes: Registry::new(context.clone()),
+            catalog: Catalog::default(),
             launcher: Launcher::new(context.clone(), ready.clone(), deaths),
             start_trials: Arc::new(StartTrials::new(context.clone())),
             ready,
@@ -104,6 +110,11 @@ impl Host {
                 .map(|sandbox| sandbox.settings.labels())
                 .unwrap_or_default()
         }));
+    }
+
+    /// Brings the catalog up to date. Without `needs_all`, it may lack old records.
+    pub(crate) async fn update_catalog(&self, needs_all: bool) -> Result<()> {
+        Box::pin((self.catalog).update(&self.store, &self.sandboxes, needs_all)).await
     }
 
     pub(crate) fn locator(&self) -> Locator<'_> {

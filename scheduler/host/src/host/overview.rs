@@ -1,6 +1,6 @@
 //! Sums up the sandboxes of all hosts, and describes one page of them. The API calls this.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use futures::future::try_join_all;
 use tidepool_proto::api::overview::{Overview, OverviewRange};
@@ -11,7 +11,7 @@ use tidepool_store_client::operator::nodes::estimate_stored_bytes;
 
 use crate::error::Result;
 use crate::host::Host;
-use crate::host::listing::list_living_everywhere;
+use crate::host::listing::{count_logical_bytes, list_living_everywhere};
 
 const DEFAULT_SANDBOXES: u32 = 25;
 const MAX_SANDBOXES: u32 = 200;
@@ -68,13 +68,6 @@ pub(crate) async fn read_overview(
         matches: matches as u64,
         sandboxes: page,
     })
-}
-
-async fn count_logical_bytes(host: &Host, living: &[SandboxInfo]) -> Result<u64> {
-    let images = host.images.list_images(None).await?.into_iter();
-    let sizes: HashMap<String, u64> = images.map(|image| (image.name, image.bytes)).collect();
-    let size = |s: &SandboxInfo| sizes.get(&s.image).unwrap_or(&0) + s.checkpoint_bytes;
-    Ok(living.iter().map(size).sum())
 }
 
 /// Describes a sandbox that no host has listed. Returns `None` if it is gone.

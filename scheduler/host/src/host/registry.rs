@@ -1,15 +1,16 @@
 //! The sandboxes that this host knows. Every request finds its sandbox here.
 //!
-//! The registry follows the store, so it also has the sandboxes of other hosts. Each sandbox that
-//! does not run on this host has the state `Dead` here. Periodic work must not do IO for those:
-//! see `docs/design/71-large-fleets.md`.
+//! In a cluster, the registry is a cache of the store: it also has the sandboxes of other hosts that
+//! requests have named lately. Each sandbox that does not run on this host has the state `Dead`
+//! here. Periodic work must not do IO for those: see `docs/design/71-large-fleets.md`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::RwLock;
+use futures::future::try_join_all;
+use parking_lot::{Mutex, RwLock};
 use tidepool_proto::api::{SandboxInfo, SandboxState};
 use tidepool_proto::teams::{is_visible, split_team, strip_team};
 use tidepool_proto::{ErrorKind, SandboxId};
@@ -28,12 +29,16 @@ const MIN_PREFIX: usize = 4;
 /// The pause after a reading of all records for a view, as a multiple of its duration.
 const PAUSE_FACTOR: u32 = 20;
 const MAX_PAUSE: Duration = Duration::from_secs(15);
+/// Records that are read at the same time.
+const LOOKUPS: usize = 32;
 
 pub(crate) struct Registry {
     /// Wakes the keeper of the anchor pod when a sandbox begins to start here.
     pub(crate) starts: tokio::sync::Notify,
     context: Arc<HostContext>,
     known: RwLock<Known>,
+    /// The known sandboxes that were named since the last call of [`Self::forget_unused`].
+    named: Mutex<HashSet<SandboxId>>,
     /// The time from which [`Self::learn_all_if_due`] reads the store again.
     next_reading: tokio::sync::Mutex<Instant>,
 }
@@ -99,6 +104,7 @@ impl Registry {
             context,
             starts: Default::default(),
             known: RwLock::default(),
+            named: Mutex::default(),
             next_reading: tokio::sync::Mutex::new(Instant::now()),
         }
     }
@@ -146,6 +152,12 @@ impl Registry {
 
     /// Finds a known sandbox by its name, its id or a unique prefix of the id.
     pub(crate) fn find(&self, which: &str) -> Result<Arc<Sandbox>> {
+        let found = self.search(which)?;
+        self.named.lock().insert(found.id);
+        Ok(found)
+    }
+
+    fn search(&self, which: &str) -> Result<Arc<Sandbox>> {
         let named = self.known.read().list_named(which).into_iter();
         let rank = |s: &Arc<Sandbox>| (s.instance().is_some(), s.record.created_ms);
         if let Some(present) = named.max_by_key(rank) {
@@ -236,6 +248,41 @@ impl Registry {
         Ok(())
     }
 
+    /// Learns those of these sandboxes that the store has. A damaged one is left out, as in a list.
+    pub(crate) async fn learn_each(&self, ids: &[SandboxId]) -> Result<Vec<Arc<Sandbox>>> {
+        let learn = async |id: SandboxId| match self.context.store.client.sandbox(id).await {
+            Ok(Some(stored)) => self.learn_sandbox(&stored),
+            Ok(None) => Ok(None),
+            Err(error) if error.kind() == ErrorKind::Corruption => {
+                tracing::error!(sandbox = %id, %error, "skipped a damaged record");
+                Ok(None)
+            }
+            Err(e) => Err(e.into()),
+        };
+        let mut found = Vec::new();
+        for batch in ids.chunks(LOOKUPS) {
+            let lookups = Vec::from_iter(batch.iter().map(|id| learn(*id)));
+            found.extend(try_join_all(lookups).await?.into_iter().flatten());
+        }
+        Ok(found)
+    }
+
+    /// Counts the sandboxes of the domain.
+    pub(crate) async fn count_all(&self) -> Result<u64> {
+        if self.context.lease.is_some() {
+            match self.context.store.client.count_sandboxes().await {
+                // The store is of a release that cannot count.
+                Err(e) if e.kind() == ErrorKind::Invalid => self.learn_all_if_due().await?,
+                counted => return Ok(counted?),
+            }
+        }
+        Ok(self.count_known())
+    }
+
+    pub(crate) fn count_known(&self) -> u64 {
+        self.known.read().by_id.len() as u64
+    }
+
     /// As [`Self::learn_all`], for views that poll. The longer a reading takes, the rarer it is.
     pub(crate) async fn learn_all_if_due(&self) -> Result<()> {
         // A host without a cluster makes all its sandboxes itself.
@@ -263,6 +310,7 @@ impl Registry {
     /// belongs to another domain.
     pub(crate) fn learn_sandbox(&self, stored: &StoredSandbox) -> Result<Option<Arc<Sandbox>>> {
         let store = &self.context.store;
+        self.named.lock().insert(stored.id);
         if let Some(sandbox) = self.get(stored.id) {
             if sandbox.sleep.is_older_than(stored.meta_version)
                 && let Some(record) = SandboxRecord::open(store, stored)?
@@ -308,6 +356,40 @@ impl Registry {
 
     pub(crate) fn remove(&self, id: SandboxId) {
         self.known.write().remove(id);
+        self.named.lock().remove(&id);
+    }
+
+    pub(crate) fn list_dead_ids(&self) -> HashSet<SandboxId> {
+        let dead = self.list_unsorted().into_iter();
+        (dead
+            .filter(|s| s.state() == SandboxState::Dead)
+            .map(|s| s.id))
+        .collect()
+    }
+
+    /// Forgets a sandbox that the store no longer has, unless this host is still at work on it.
+    pub(crate) fn forget_removed(&self, id: SandboxId) {
+        let is_absent = |s: &Sandbox| s.state() == SandboxState::Dead && !s.dir.0.exists();
+        if self.get(id).is_some_and(|sandbox| is_absent(&sandbox)) {
+            self.remove(id);
+        }
+    }
+
+    /// Forgets the sandboxes that are not on this host, that nothing holds, and that no request has
+    /// named since the last call. `must_stay` keeps further ones.
+    pub(crate) fn forget_unused(&self, mut must_stay: impl FnMut(&Sandbox) -> bool) {
+        let named = std::mem::take(&mut *self.named.lock());
+        for sandbox in self.list_unsorted() {
+            let is_absent = || sandbox.state() == SandboxState::Dead && !sandbox.dir.0.exists();
+            if named.contains(&sandbox.id) || !is_absent() || must_stay(&sandbox) {
+                continue;
+            }
+            let mut known = self.known.write();
+            // The table holds it once, and this loop too.
+            if Arc::strong_count(&sandbox) <= 2 && !self.named.lock().contains(&sandbox.id) {
+                known.remove(sandbox.id);
+            }
+        }
     }
 
     /// Describes a sandbox. In a cluster, names this host if the sandbox runs here.

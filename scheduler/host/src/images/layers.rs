@@ -26,6 +26,8 @@ use crate::store::transfer::{Store, source_error};
 
 /// The most layers that a host downloads and chunks at once.
 const PARALLEL_LAYERS: usize = 4;
+/// With more rows of images and layers, only the hourly sweep removes layers.
+const FEW_ROWS: usize = 200;
 /// How long the layers and downloads of a failed pull wait for its repetition.
 const KEEP_UNUSED: Duration = Duration::from_secs(24 * 3600);
 
@@ -189,8 +191,13 @@ impl Layers {
         self.records.put_image(new).await
     }
 
-    /// Removes the layers that no image uses, if they are old or of the `released` image.
+    /// Removes the layers that no image uses, if they are old or of the `released` image. It reads
+    /// all images, so it does nothing for a released image among many.
     pub(super) async fn remove_unused(&self, released: Option<&ImageInfo>) -> Result<()> {
+        let first_rows = self.store.client.list_images_with("", FEW_ROWS + 1);
+        if released.is_some() && first_rows.await?.len() > FEW_ROWS {
+            return Ok(());
+        }
         let name_all = |image: &ImageInfo| -> HashSet<String> {
             let team = find_team(&image.name);
             image

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tidepool_basics::tasks;
 use tidepool_fs::erofs::ImageTree;
 use tidepool_proto::TreeId;
+use tidepool_proto::api::space::ImageCache;
 use tidepool_proto::image_keys::{ImageKeys, ImageRange, derive_image_key};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -23,7 +24,7 @@ use crate::images::builder::ImageBuilder;
 use crate::images::contents::IncompleteImage;
 use crate::images::dirs::{ImageDir, ImageForm, Mark};
 use crate::images::hook::ImageHook;
-use crate::images::room::{ImageRoom, Space};
+use crate::images::room::{ImageRoom, Space, measure_dir};
 use crate::images::served::{ImageServers, is_serving, list_servers};
 use crate::progress::Reporter;
 use crate::state::state_dir::StagingDir;
@@ -144,7 +145,7 @@ impl LocalImages {
         self.slots.lock().entry(tree).or_default().clone()
     }
 
-    /// Makes an image usable. In the lazy and the served form, its contents may still be on their way.
+    /// Makes an image usable. In the lazy and the served form, its contents may come later.
     pub(crate) async fn open(&self, tree: TreeId, report: &Reporter) -> Result<ImageInUse> {
         let slot = self.find_slot(tree);
         let mut open = slot.open.lock().await;
@@ -317,6 +318,20 @@ impl LocalImages {
         if let Some(image) = incomplete {
             let _ = tokio::time::timeout(REQUEST_WAIT, image.wait_for_requests()).await;
         }
+    }
+
+    /// Measures the images on the disk. The result lacks the host's name.
+    pub(crate) async fn measure(&self, in_use: BTreeSet<TreeId>) -> Result<ImageCache> {
+        let trees = BTreeSet::from_iter(self.builder.dirs.list()?.into_iter().map(|own| own.0));
+        let dir = self.room.images.clone();
+        let Space { bytes, inodes } = tasks::spawn_blocking(move || measure_dir(&dir)).await?;
+        Ok(ImageCache {
+            images: trees.len() as u64,
+            in_use: trees.intersection(&in_use).count() as u64,
+            bytes,
+            inodes,
+            ..ImageCache::default()
+        })
     }
 
     /// Lets evictions begin.

@@ -293,6 +293,13 @@ impl Puller {
         self.layers.remove_old_downloads();
         self.layers.remove_unused(released).await
     }
+
+    /// Removes old downloads. It does nothing while this host pulls.
+    pub(crate) fn remove_old_downloads(&self) {
+        if let Ok(_alone) = self.pulling.try_write() {
+            self.layers.remove_old_downloads();
+        }
+    }
 }
 
 /// An image that names no platform is for every one.

@@ -1,7 +1,10 @@
 //! Decides whether unused images have to leave this host's disk. `local.rs` asks before each fetch
 //! and after each eviction, and the daemon asks every second.
 
-use std::path::PathBuf;
+use std::collections::HashSet;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -84,6 +87,28 @@ impl ImageRoom {
         });
         is_full || self.disk.lacks_room_beside(coming.bytes)
     }
+}
+
+/// Adds up the space below a directory, without other mounts. Files may vanish meanwhile.
+pub(super) fn measure_dir(root: &Path) -> Space {
+    let device = fs::metadata(root).map_or(0, |meta| meta.dev());
+    let (mut space, mut linked, mut dirs) =
+        (Space::default(), HashSet::new(), vec![root.to_owned()]);
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            let Some(meta) = entry.metadata().ok().filter(|meta| meta.dev() == device) else {
+                continue;
+            };
+            if meta.is_dir() {
+                dirs.push(entry.path());
+            } else if meta.nlink() > 1 && !linked.insert(meta.ino()) {
+                continue;
+            }
+            space.bytes += meta.blocks() * 512;
+            space.inodes += 1;
+        }
+    }
+    space
 }
 
 fn lacks_space(size: Space, free: Space, coming: Space, is_own_volume: bool) -> bool {

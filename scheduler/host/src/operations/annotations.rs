@@ -2,7 +2,7 @@
 //! E2B gateway keeps its records in them, through the API.
 
 use tidepool_proto::api::Annotation;
-use tidepool_proto::teams::is_visible;
+use tidepool_proto::api::space::UsageKind;
 use tidepool_proto::{ErrorKind, TurnNo};
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 
@@ -10,20 +10,40 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::sandbox::record::{SandboxRecord, check_annotation};
 
-/// Lists the non-empty annotations of all sandboxes whose creation is complete.
-pub(crate) async fn list_annotations(host: &Host, team: Option<&str>) -> Result<Vec<Annotation>> {
-    let mut all = Vec::new();
-    for stored in host.store.client.sandboxes().await? {
-        let record = SandboxRecord::open(&host.store, &stored)?;
-        let complete = record.filter(|_| stored.last_turn > TurnNo(0));
-        all.extend(complete.map(|record| build_annotation(&stored, record)));
+/// Lists the non-empty annotations of the sandboxes whose creation is complete, as `select` returns
+/// them. It reads the store page by page, and keeps nothing else.
+pub(crate) async fn list_annotations(
+    host: &Host,
+    select: impl Fn(Annotation) -> Option<Annotation>,
+) -> Result<Vec<Annotation>> {
+    let (mut all, mut after) = (Vec::new(), None);
+    loop {
+        let page = host.store.client.sandboxes_after(after).await?;
+        let Some(last) = page.last() else {
+            return Ok(all);
+        };
+        after = Some(last.id);
+        for stored in &page {
+            let record = SandboxRecord::open(&host.store, stored)?;
+            let record =
+                record.filter(|r| stored.last_turn > TurnNo(0) && !r.annotation.is_empty());
+            all.extend(record.and_then(|record| select(build_annotation(stored, record))));
+        }
     }
-    all.retain(|found| !found.text.is_empty() && is_visible(team, &found.sandbox));
-    Ok(all)
 }
 
+/// The gateway reads the annotation of a snapshot or a template at each use, so this notes a use.
 pub(crate) async fn read_annotation(host: &Host, which: &str) -> Result<Annotation> {
     let (stored, record) = load_record(host, which).await?;
+    if UsageKind::of_gateway_name(&stored.name).is_some() {
+        match host.store.client.note_use(stored.id).await {
+            // The store is of a release without such rules, or its disk is full.
+            Err(e) if e.kind() != ErrorKind::NotFound => {
+                tracing::debug!(sandbox = stored.name, error = %e, "cannot note a use");
+            }
+            noted => noted?,
+        }
+    }
     Ok(build_annotation(&stored, record))
 }
 

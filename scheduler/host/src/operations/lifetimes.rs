@@ -17,8 +17,8 @@ use crate::sandbox::record::SandboxRecord;
 /// The row of a domain in which any sandbox has had a time to live.
 const USE_ROW: &str = "lifetimes/";
 
-/// Tells the host that watches the times to live that it has work. Call it before a record with a
-/// time to live is written.
+/// Tells a watching host of release 0.6 that it has work. Call it before a record with a time to
+/// live is written.
 pub(crate) async fn announce_lifetime(host: &Host) -> Result<()> {
     if host.has_lifetimes.load(Relaxed) {
         return Ok(());
@@ -31,16 +31,6 @@ pub(crate) async fn announce_lifetime(host: &Host) -> Result<()> {
         Err(error) => tracing::debug!(%error, "cannot announce a time to live"),
     }
     Ok(())
-}
-
-/// Returns false if no host has ever announced a time to live.
-pub(crate) async fn may_have_lifetimes(host: &Host) -> bool {
-    if host.has_lifetimes.load(Relaxed) {
-        return true;
-    }
-    let row = host.store.find_domain_row::<bool>(USE_ROW).await;
-    (host.has_lifetimes).fetch_or(matches!(row, Ok(Some(_))), Relaxed);
-    !matches!(row, Ok(None))
 }
 
 /// Returns the lifetime of a new sandbox.

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::ffi::OsString;
 use std::sync::Arc;
 
-use tidepool_proto::TurnNo;
+use tidepool_proto::{SandboxId, TurnNo};
 use tidepool_runtime::SandboxName;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::task::JoinSet;
@@ -25,6 +25,26 @@ use crate::turn::deferred::Rerun;
 
 /// Sandboxes that are recovered at the same time. Most of that time is waiting.
 const CONCURRENT_RECOVERIES: usize = 16;
+
+/// Learns the sandboxes that have left anything on this host. A host without a cluster learns all,
+/// since it answers for them from memory.
+pub(crate) async fn learn_own_sandboxes(host: &Host) -> Result<()> {
+    if host.membership.is_none() {
+        return host.sandboxes.learn_all().await;
+    }
+    let (dir, mut ids) = (host.state.sandboxes(), host.comebacks.list());
+    // The name of an instance or of a directory begins with the id of its sandbox.
+    let parse = |name: &str| name.get(..32)?.parse::<SandboxId>().ok();
+    for entry in std::fs::read_dir(&dir).context(format!("reading {}", dir.display()))? {
+        let entry = entry.context("reading the sandboxes' directory")?;
+        ids.extend(entry.file_name().to_str().and_then(parse));
+    }
+    let instances = host.backends.list_instances()?;
+    ids.extend(instances.iter().filter_map(|name| parse(name.as_str())));
+    ids.sort();
+    ids.dedup();
+    host.sandboxes.learn_each(&ids).await.map(drop)
+}
 
 /// Takes over sandboxes, or removes their remains from this host.
 pub(crate) async fn recover_sandboxes(

@@ -41,7 +41,7 @@ pub(crate) struct Teams {
     pub(crate) rows: CachedRows<Team>,
     pub(crate) tokens: Arc<Tokens>,
     pub(crate) rates: Rates,
-    pub(crate) storage: Storage,
+    pub(crate) storage: Arc<Storage>,
 }
 
 impl Teams {
@@ -50,7 +50,7 @@ impl Teams {
             rows: CachedRows::new(store.clone(), TEAM_ROWS),
             tokens: Tokens::start(store.clone()),
             rates: Rates::new(store.clone()),
-            storage: Storage::new(store.clone()),
+            storage: Arc::new(Storage::new(store.clone())),
         })
     }
 

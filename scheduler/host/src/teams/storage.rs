@@ -3,9 +3,11 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
+use tidepool_basics::tasks;
 use tidepool_proto::api::teams::{TeamInfo, TeamSettings};
 use tidepool_proto::api::{ImageInfo, unqualify_image_name};
 use tidepool_proto::teams::{find_image_team, find_team};
@@ -25,6 +27,8 @@ const MAX_AGE: Duration = Duration::from_secs(15);
 /// After this time, even an estimate reads all turns again.
 const MAX_TALLY_AGE: Duration = Duration::from_secs(3600);
 const SLOW: Duration = Duration::from_secs(1);
+/// With more sandboxes and images in the domain, no request waits for a second measurement.
+const MANY_RECORDS: usize = 2000;
 const LOOKUPS: usize = 32;
 
 /// The fields of the same names in [`tidepool_proto::api::teams::TeamUsage`].
@@ -87,9 +91,13 @@ impl Timing {
 struct Measurement {
     bytes: StoredBytes,
     tallies: HashMap<SandboxId, SandboxTally>,
+    /// The number of sandboxes and images of all teams.
+    records: usize,
     timing: Timing,
     /// That of the last measurement that read all turns. Later ones miss removals and expiry.
     whole_timing: Timing,
+    /// A task takes the next measurement.
+    is_renewed: AtomicBool,
 }
 
 pub(crate) struct Storage {
@@ -113,19 +121,30 @@ impl Storage {
     }
 
     /// Fails if a team has reached one of its quotas of bytes.
-    pub(crate) async fn check(&self, team: &TeamInfo) -> Result<()> {
+    pub(crate) async fn check(self: &Arc<Self>, team: &TeamInfo) -> Result<()> {
         let (name, quotas) = (&team.name, &team.settings);
+        let is_beyond = |last: Arc<Measurement>| {
+            last.records > MANY_RECORDS && last.bytes.find_excess(quotas).is_some()
+        };
         if quotas.stored_bytes.or(quotas.history_bytes).is_none()
-            || self.estimate(name).await?.find_excess(quotas).is_none()
+            || (!self.find_last(name).is_some_and(is_beyond)
+                && self.estimate(name).await?.find_excess(quotas).is_none())
         {
             return Ok(());
         }
-        let excess = self.measure(name).await?.find_excess(quotas);
+        let bytes = match self.renew_in_background(name, true) {
+            Some(bytes) => bytes,
+            None => self.measure(name).await?,
+        };
+        let excess = bytes.find_excess(quotas);
         excess.map_or(Ok(()), |excess| Err(describe_excess(name, excess)))
     }
 
     /// Returns a recent measurement, which may still include removed turns and checkpoints.
-    pub(crate) async fn estimate(&self, team: &str) -> Result<StoredBytes> {
+    pub(crate) async fn estimate(self: &Arc<Self>, team: &str) -> Result<StoredBytes> {
+        if let Some(bytes) = self.renew_in_background(team, false) {
+            return Ok(bytes);
+        }
         let _alone = self.measuring.lock(team).await;
         let last = self.find_last(team);
         match last.filter(|last| last.whole_timing.ended.elapsed() < MAX_TALLY_AGE) {
@@ -143,6 +162,27 @@ impl Storage {
         self.read_bytes(team, last).await
     }
 
+    /// In a large domain, returns the last measurement, and begins the next one if that is due.
+    fn renew_in_background(self: &Arc<Self>, team: &str, reads_all: bool) -> Option<StoredBytes> {
+        let last = self
+            .find_last(team)
+            .filter(|last| last.records > MANY_RECORDS)?;
+        let bytes = last.bytes;
+        if !last.timing.is_recent(MAX_TALLY_AGE) && !last.is_renewed.swap(true, Relaxed) {
+            let (storage, team) = (self.clone(), team.to_owned());
+            tasks::spawn(async move {
+                let _alone = storage.measuring.lock(&team).await;
+                let is_young = last.whole_timing.ended.elapsed() < MAX_TALLY_AGE;
+                let base = Some(last.clone()).filter(|_| is_young && !reads_all);
+                if let Err(error) = storage.read_bytes(&team, base).await {
+                    tracing::warn!(team, %error, "cannot measure the stored bytes of a team");
+                    last.is_renewed.store(false, Relaxed);
+                }
+            });
+        }
+        Some(bytes)
+    }
+
     fn find_last(&self, team: &str) -> Option<Arc<Measurement>> {
         self.last.lock().get(team).cloned()
     }
@@ -152,6 +192,7 @@ impl Storage {
         let (since, client) = (Instant::now(), &self.store.client);
         let (images, mut sandboxes) = tokio::try_join!(client.images(), client.sandboxes())?;
         let (mut bytes, mut tallies) = (StoredBytes::default(), HashMap::new());
+        let records = images.len() + sandboxes.len();
         for (key, sealed) in images {
             if find_image_team(unqualify_image_name(&key)) == Some(team)
                 && let Some(image) = self.store.open_record::<ImageInfo>(&key, &sealed)?
@@ -184,6 +225,8 @@ impl Storage {
         let now = Measurement {
             bytes,
             tallies,
+            records,
+            is_renewed: AtomicBool::new(false),
             timing,
             whole_timing: last.map_or(timing, |last| last.whole_timing),
         };

@@ -1,5 +1,6 @@
 //! The rows of volumes, which lie among those of the images.
 
+use tidepool_proto::volume::ROW_PREFIX;
 use tidepool_proto::volume::{VolumeRecord, find_volume_name, name_row};
 use tidepool_proto::{ChunkName, ErrorKind, GcRound};
 
@@ -41,7 +42,12 @@ impl Volumes<'_> {
     /// Lists the names and records of all volumes.
     pub(super) async fn list_records(self) -> Result<Vec<(String, VolumeRecord)>> {
         let mut all = Vec::new();
-        for (key, sealed) in self.0.client.images().await? {
+        for (key, sealed) in self
+            .0
+            .client
+            .list_images_with(ROW_PREFIX, usize::MAX)
+            .await?
+        {
             if let Some(name) = find_volume_name(&key)
                 && let Some(record) = self.open_record(name, &sealed)?
                 && record.removed_ms.is_none()

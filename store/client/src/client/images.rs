@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::wire::{self, request};
-use tidepool_proto::{ChunkName, GcRound};
+use tidepool_proto::{ChunkName, ErrorKind, GcRound};
 
 use super::Client;
 use super::requests::none_if_not_found;
@@ -80,6 +80,43 @@ impl Client {
                 return Ok(out);
             }
         }
+    }
+
+    /// As [`Client::images`], for at most `limit` names that begin with `prefix`.
+    pub async fn list_images_with(
+        &self,
+        prefix: &str,
+        limit: usize,
+    ) -> Result<Vec<(String, Vec<u8>)>, ClientError> {
+        let mut out: Vec<(String, Vec<u8>)> = Vec::new();
+        while out.len() < limit {
+            let op = request::Op::ImagePage(request::ImagePage {
+                prefix: prefix.to_owned(),
+                after: out.last().map(|(name, _)| name.clone()).unwrap_or_default(),
+                limit: u32::try_from(limit - out.len()).unwrap_or(u32::MAX),
+            });
+            let page = match self.call_for_page(op).await {
+                // A node before 0.7 lists only all images.
+                Err(e) if e.kind() == ErrorKind::Invalid => {
+                    let all = self.images().await?.into_iter();
+                    return Ok(all
+                        .filter(|(n, _)| n.starts_with(prefix))
+                        .take(limit)
+                        .collect());
+                }
+                page => page?,
+            };
+            let is_last = !page.more || page.items.is_empty();
+            for item in page.items {
+                let name = String::from_utf8(item.key.to_vec())
+                    .map_err(|_| ClientError::unexpected_reply())?;
+                out.push((name, item.bytes.to_vec()));
+            }
+            if is_last {
+                break;
+            }
+        }
+        Ok(out)
     }
 
     /// Removes the record of an image. If the request was sent again, a missing image counts as

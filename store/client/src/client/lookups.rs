@@ -2,15 +2,88 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use tidepool_proto::wire::{request, response};
-use tidepool_proto::{GroupId, SandboxId};
+use tidepool_proto::{GroupId, HostId, SandboxId};
 use tidepool_store_state_machine::ShardMap;
 
 use super::Client;
 use super::requests::log_damaged_records;
 use crate::error::ClientError;
+use crate::futures::join_all;
 use crate::records::{SandboxRecord, sandbox_record};
 
+/// The changes of one shard's sandboxes.
+pub struct SandboxChanges {
+    pub changed: Vec<SandboxRecord>,
+    pub removed: Vec<SandboxId>,
+    /// The start of the next request.
+    pub cursor: Bytes,
+    /// More changes follow.
+    pub more: bool,
+    /// The changes since the request's cursor are unknown.
+    pub has_gap: bool,
+}
+
+fn split_ids(bytes: &[u8]) -> Vec<SandboxId> {
+    bytes
+        .as_chunks::<16>()
+        .0
+        .iter()
+        .map(|id| SandboxId(*id))
+        .collect()
+}
+
 impl Client {
+    /// Lists the shards that hold sandboxes.
+    pub async fn list_sandbox_groups(&self) -> Result<Vec<GroupId>, ClientError> {
+        Ok((1..=self.learn_shards().await?.shards())
+            .map(GroupId)
+            .collect())
+    }
+
+    /// Reads the changes since a cursor, which is empty at first. A node before 0.7 fails as
+    /// invalid, also for the next two calls.
+    pub async fn read_sandbox_changes(
+        &self,
+        group: GroupId,
+        cursor: Bytes,
+    ) -> Result<SandboxChanges, ClientError> {
+        let group = group.0;
+        let op = request::Op::SandboxChanges(request::SandboxChanges { group, cursor });
+        let response::Op::SandboxChanges(page) = self.router.call(op).await? else {
+            return Err(ClientError::unexpected_reply());
+        };
+        let changed = page.items.into_iter().map(sandbox_record);
+        Ok(SandboxChanges {
+            changed: changed.collect::<Result<_, _>>()?,
+            removed: split_ids(&page.removed),
+            cursor: page.cursor,
+            more: page.more,
+            has_gap: page.has_gap,
+        })
+    }
+
+    /// Counts the sandboxes. The count of a large shard is up to 30 s old.
+    pub async fn count_sandboxes(&self) -> Result<u64, ClientError> {
+        let groups = self.list_sandbox_groups().await?.into_iter();
+        let ops =
+            groups.map(|GroupId(group)| request::Op::CountSandboxes(request::Shard { group }));
+        let mut sum = 0u64;
+        for reply in join_all(ops.map(|op| self.router.call(op)).collect()).await {
+            let response::Op::Count(count) = reply? else {
+                return Err(ClientError::unexpected_reply());
+            };
+            sum = sum.saturating_add(count);
+        }
+        Ok(sum)
+    }
+
+    /// Lists the sandboxes that a host holds or leaves.
+    pub async fn list_host_sandboxes(&self, host: HostId) -> Result<Vec<SandboxId>, ClientError> {
+        let host = Bytes::copy_from_slice(&host.0);
+        let op = request::Op::HostSandboxes(request::HostSandboxes { host });
+        Ok(split_ids(&self.call_for_record(op).await?))
+    }
+
     /// Returns the sandbox with a name. A node of a release without this call fails as invalid.
     pub async fn sandbox_by_name(&self, name: &str) -> Result<Option<SandboxRecord>, ClientError> {
         let name = name.to_owned();
@@ -49,7 +122,7 @@ impl Client {
         let before = u128::from_be_bytes(first.0).checked_sub(1);
         let before = before.map(|id| SandboxId(id.to_be_bytes()));
         let mut found = Vec::new();
-        for group in (1..=self.learn_shards().await?.shards()).map(GroupId) {
+        for group in self.list_sandbox_groups().await? {
             let after = encode_cursor(group, before);
             let op = request::Op::Sandboxes(request::After { after });
             for item in self.call_for_sandboxes(op).await?.items {

@@ -8,7 +8,7 @@ mod download;
 mod events;
 mod hosts;
 mod images;
-mod lookups;
+pub(crate) mod lookups;
 mod requests;
 mod retention;
 mod rows;

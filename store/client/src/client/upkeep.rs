@@ -3,10 +3,12 @@
 
 use std::time::Duration;
 
+use tidepool_proto::api::space::StoreUsage;
 use tidepool_proto::api::store::UpkeepReport;
 use tidepool_proto::cluster::NodeState;
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{Epoch, NodeId, SandboxId};
+use tidepool_store_state_machine::rest::Rest;
 
 use super::Client;
 use super::requests::sandbox_id;
@@ -52,6 +54,49 @@ impl Client {
             epoch: epoch.0,
         }))
         .await
+    }
+
+    /// Notes that a sandbox sleeps, as this version of its metadata tells.
+    pub async fn mark_asleep(
+        &self,
+        sandbox: SandboxId,
+        epoch: Epoch,
+        version: u64,
+    ) -> Result<(), ClientError> {
+        self.call_for_ack(request::Op::MarkAsleep(request::MarkAsleep {
+            sandbox: sandbox_id(sandbox),
+            epoch: epoch.0,
+            version,
+        }))
+        .await
+    }
+
+    /// Notes the use of a snapshot or a part of a template, so that no rule lets it expire yet.
+    pub async fn note_use(&self, sandbox: SandboxId) -> Result<(), ClientError> {
+        let id = sandbox_id(sandbox);
+        self.call_for_ack(request::Op::NoteUse(request::Sandbox { id }))
+            .await
+    }
+
+    /// Returns the state in which a rule can let a sandbox expire, if it has one.
+    pub async fn read_rest(&self, sandbox: SandboxId) -> Result<Option<Rest>, ClientError> {
+        let id = sandbox_id(sandbox);
+        match self
+            .router
+            .call(request::Op::ReadRest(request::Sandbox { id }))
+            .await?
+        {
+            response::Op::Rest(message) => Ok(Rest::from_message(message)),
+            _ => Err(ClientError::unexpected_reply()),
+        }
+    }
+
+    /// Returns the bytes that the last collection has found in use.
+    pub async fn read_usage(&self) -> Result<StoreUsage, ClientError> {
+        let json = self
+            .call_for_record(request::Op::Usage(request::GcStatus {}))
+            .await?;
+        serde_json::from_slice(&json).map_err(|_| ClientError::unexpected_reply())
     }
 
     /// Returns the report of the node that responds first.

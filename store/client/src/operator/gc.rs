@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use tidepool_proto::CheckpointId;
+use tidepool_proto::ErrorKind;
+use tidepool_proto::api::space::StoreUsage;
 use tidepool_proto::api::store::{GcReport, RunGc};
 
 use super::{Result, failed};
@@ -69,4 +71,14 @@ async fn wait_for_end(store: &Client, started: &GcReport) -> Result<GcReport> {
 fn parse_report(bytes: &[u8]) -> Result<GcReport> {
     serde_json::from_slice(bytes)
         .map_err(|e| failed(format!("cannot parse the collection's report: {e}")))
+}
+
+/// Returns the bytes that the last collection has found in use.
+pub async fn read_usage(store: &Client) -> Result<StoreUsage> {
+    store.read_usage().await.map_err(|e| match e.kind() {
+        ErrorKind::Invalid => {
+            super::invalid("the store's release cannot measure; upgrade its nodes")
+        }
+        _ => e,
+    })
 }

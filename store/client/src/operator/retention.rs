@@ -31,6 +31,10 @@ pub async fn set_rule(store: &Client, request: &SetRule) -> Result<RuleList> {
     if request.auto {
         require_feature(store, Feature::Expiry, "automatic rules").await?;
     }
+    if request.expire.has_idle_times() {
+        let rules = "rules for sleeping sandboxes, snapshots and templates";
+        require_feature(store, Feature::IdleExpiry, rules).await?;
+    }
     if request.team.is_some() && !request.clear {
         require_feature(store, Feature::TeamRules, "rules for a team").await?;
     }
@@ -105,8 +109,11 @@ pub fn check_automation(request: &SetRule) -> Result<()> {
     if !request.auto && !expire.is_never() {
         return Err(invalid("only a rule with `auto` lets things expire"));
     }
-    let times = [expire.turns_ms, expire.stopped_ms, expire.images_ms];
-    if times.iter().any(|ms| (1..MIN_EXPIRY_MS).contains(ms)) {
+    if expire
+        .list_times()
+        .iter()
+        .any(|(_, ms)| (1..MIN_EXPIRY_MS).contains(ms))
+    {
         return Err(invalid("the time until an expiry is at least 1s"));
     }
     let is_narrow = request.sandbox.is_some() || request.label.is_some() || request.team.is_some();

@@ -45,7 +45,10 @@ pub(super) fn find_route(op: &Op, shards: ShardMap) -> Route {
         Op::LabelSandbox(r) => sandbox(&r.sandbox),
         Op::RemoveCheckpoint(r) => sandbox(&r.sandbox),
         Op::MarkStopped(r) => sandbox(&r.sandbox),
-        Op::Kept(r) | Op::IsStopped(r) => sandbox(&r.id),
+        Op::MarkAsleep(r) => sandbox(&r.sandbox),
+        Op::Kept(r) | Op::IsStopped(r) | Op::NoteUse(r) | Op::ReadRest(r) => sandbox(&r.id),
+        Op::SandboxChanges(r) => Route::Leader(GroupId(r.group)),
+        Op::CountSandboxes(r) => Route::Leader(GroupId(r.group)),
         Op::WriteRow(r) if !r.sandbox.is_empty() => sandbox(&r.sandbox),
         Op::ReadRows(r) if !r.sandbox.is_empty() => sandbox(&r.sandbox),
         Op::PutImage(_)
@@ -54,6 +57,9 @@ pub(super) fn find_route(op: &Op, shards: ShardMap) -> Route {
         | Op::SandboxByName(_)
         | Op::Image(_)
         | Op::Images(_)
+        | Op::ImagePage(_)
+        | Op::HostSandboxes(_)
+        | Op::Usage(_)
         | Op::RemoveImage(_)
         | Op::GcRun(_)
         | Op::GcStatus(_)

@@ -73,23 +73,49 @@ pub(super) async fn list_images(
     scope: DomainScope,
     r: request::After,
 ) -> OperationResult {
-    if r.after.len() > MAX_RECORD_NAME {
+    scan_images(context, scope, Bytes::new(), r.after, usize::MAX).await
+}
+
+pub(super) async fn read_image_page(
+    context: &Arc<NodeContext>,
+    scope: DomainScope,
+    r: request::ImagePage,
+) -> OperationResult {
+    let limit = if r.limit == 0 { u32::MAX } else { r.limit };
+    scan_images(
+        context,
+        scope,
+        r.prefix.into(),
+        r.after.into(),
+        limit as usize,
+    )
+    .await
+}
+
+async fn scan_images(
+    context: &Arc<NodeContext>,
+    scope: DomainScope,
+    start: Bytes,
+    after: Bytes,
+    limit: usize,
+) -> OperationResult {
+    if after.len().max(start.len()) > MAX_RECORD_NAME {
         return Err(WireError::Field("a name is too long").into());
     }
     context
         .read_group(GroupId::META, move |context| {
-            let prefix = keys::table(keys::Table::Image);
-            let mut from = prefix.clone();
-            from.extend_from_slice(&r.after);
+            let table = keys::table(keys::Table::Image);
+            let prefix = [&table[..], &start].concat();
+            let from = [&table[..], &after].concat();
             let mut page = response::Records::default();
             let mut bytes = 0;
             // Returns whether the scan goes on. A key is the table's byte, then the image's name.
             let add_row = |key: &[u8], value: Value| {
                 let name = &key[1..];
-                if !r.after.is_empty() && name == r.after {
+                if !after.is_empty() && name == after {
                     return true;
                 }
-                if bytes >= ANSWER_BYTES {
+                if bytes >= ANSWER_BYTES || page.items.len() >= limit {
                     page.more = true;
                     return false;
                 }

@@ -11,6 +11,7 @@ mod imports;
 mod retention;
 pub(crate) mod roles;
 mod rows;
+mod sandbox_changes;
 mod sandboxes;
 mod splits;
 
@@ -199,6 +200,9 @@ impl Api {
             Op::Sandbox(r) => sandboxes::get_sandbox(context, scope, r).await,
             Op::SandboxByName(r) => sandboxes::find_sandbox_by_name(context, scope, r).await,
             Op::Sandboxes(r) => sandboxes::list_sandboxes(context, scope, r).await,
+            Op::SandboxChanges(r) => sandbox_changes::read_changes(context, scope, r).await,
+            Op::CountSandboxes(r) => sandbox_changes::count_sandboxes(context, scope, r).await,
+            Op::HostSandboxes(r) => sandbox_changes::list_of_host(context, scope, r).await,
             Op::Commit(r) => sandboxes::commit_turn(context, &self.guard, scope, r).await,
             Op::CheckCheckpoint(r) => sandboxes::check_checkpoint(&self.guard, scope, r).await,
             Op::ImportSandbox(r) => imports::import_sandbox(context, scope, r).await,
@@ -213,12 +217,14 @@ impl Api {
             Op::PutImage(r) => images::put_image(context, scope, r).await,
             Op::Image(r) => images::get_image(context, scope, r).await,
             Op::Images(r) => images::list_images(context, scope, r).await,
+            Op::ImagePage(r) => images::read_image_page(context, scope, r).await,
             Op::RemoveImage(r) => images::remove_image(context, scope, r).await,
             Op::GcRoots(r) => gc::read_roots(context, r).await,
             Op::GcLinks(r) => gc::read_links(context, r).await,
             Op::GcOld(r) => gc::read_old_chunks(context, r).await,
             Op::GcRun(r) => self.collector.start(r).await,
             Op::GcStatus(_) => self.collector.report().await,
+            Op::Usage(_) => self.collector.report_usage().await,
             Op::HoldChunks(r) => self.collector.hold_chunks(r).await.map(|()| DONE),
             Op::ScrubStart(r) => self.scrubber.start(&r),
             Op::ScrubStatus(_) => self.scrubber.report(),
@@ -226,6 +232,9 @@ impl Api {
             Op::Upkeep(_) => self.upkeep.report(self.auditor.list_broken(&scope)).await,
             Op::RemoveCheckpoint(r) => retention::remove_checkpoint(context, scope, r).await,
             Op::MarkStopped(r) => retention::mark_stopped(context, scope, r).await,
+            Op::MarkAsleep(r) => retention::mark_asleep(context, scope, r).await,
+            Op::NoteUse(r) => retention::note_use(context, scope, r).await,
+            Op::ReadRest(r) => retention::read_rest(context, scope, r).await,
             Op::IsStopped(r) => retention::find_stop(context, scope, r).await,
             Op::KeepCheckpoint(r) => retention::keep_checkpoint(context, r).await,
             Op::Kept(r) => retention::list_kept(context, scope, r).await,
@@ -246,6 +255,8 @@ pub(crate) fn has_long_answer(request: &Request) -> bool {
         Some(
             Op::Get(_)
                 | Op::Sandboxes(_)
+                | Op::SandboxChanges(_)
+                | Op::ImagePage(_)
                 | Op::Manifests(_)
                 | Op::Turns(_)
                 | Op::Images(_)

@@ -6,11 +6,13 @@
 
 use std::sync::Arc;
 
+use tidepool_proto::api::space::UsageKind;
 use tidepool_proto::features::Feature;
 use tidepool_proto::wire::{request, response};
-use tidepool_proto::{ErrorKind, GroupId};
+use tidepool_proto::{ErrorKind, GroupId, SandboxId};
 use tidepool_store_state_machine::expiry::Ages;
 use tidepool_store_state_machine::keys::{self, Table};
+use tidepool_store_state_machine::rest::Rest;
 use tidepool_store_state_machine::retention::RetentionRules;
 use tidepool_store_state_machine::{DomainScope, SandboxState, op};
 
@@ -18,7 +20,9 @@ use super::sandboxes::{propose_to_shard, sandbox_exists};
 use super::{DONE, OperationResult, parse_sandbox_id};
 use crate::context::NodeContext;
 use crate::maintenance::integrity::CheckpointGuard;
+use crate::maintenance::upkeep::{find_expiry, load_local_rules};
 use crate::membership::features;
+use crate::replication::driver::now_ms;
 use crate::request_error::RequestError;
 
 /// Attempts to remove a checkpoint while others edit the history of its sandbox.
@@ -127,6 +131,74 @@ pub(super) async fn mark_stopped(
     propose_to_shard(context, &scope, id, op::Op::MarkStopped(r)).await
 }
 
+/// Returns the state of a sandbox that the sender may see, if that sandbox rests.
+fn load_rest(
+    context: &NodeContext,
+    scope: &DomainScope,
+    id: SandboxId,
+) -> Result<Option<(SandboxState, Rest)>, RequestError> {
+    let group = context.shard_map.of_sandbox(&id);
+    let row = context.db.get_state(group, &keys::sandbox(&id))?;
+    let sandbox = row.map(|row| SandboxState::decode(&row)).transpose()?;
+    let Some(sandbox) = sandbox.filter(|sandbox| scope.includes(&sandbox.domain)) else {
+        return Ok(None);
+    };
+    Ok(Rest::load(&context.state_of(group), &id, &sandbox)?.map(|rest| (sandbox, rest)))
+}
+
+pub(super) async fn read_rest(
+    context: &Arc<NodeContext>,
+    scope: DomainScope,
+    r: request::Sandbox,
+) -> OperationResult {
+    let id = parse_sandbox_id(&r.id)?;
+    let read = move |context: &NodeContext| load_rest(context, &scope, id);
+    let found = context.read_group(context.shard_map.of_sandbox(&id), read);
+    let message = found.await?.map(|(_, rest)| rest.to_message());
+    Ok(response::Op::Rest(message.unwrap_or_default()))
+}
+
+/// A host that takes over the watch repeats all marks, so a known sleep proposes nothing.
+pub(super) async fn mark_asleep(
+    context: &Arc<NodeContext>,
+    scope: DomainScope,
+    r: request::MarkAsleep,
+) -> OperationResult {
+    let (id, own) = (parse_sandbox_id(&r.sandbox)?, scope.clone());
+    features::require(context, Feature::IdleExpiry).await?;
+    let read = move |context: &NodeContext| load_rest(context, &own, id);
+    let found = context.read_group(context.shard_map.of_sandbox(&id), read);
+    if (found.await?).is_some_and(|(_, rest)| rest.kind == UsageKind::Sleeping) {
+        return Ok(DONE);
+    }
+    propose_to_shard(context, &scope, id, op::Op::MarkAsleep(r)).await
+}
+
+/// Notes the use of a snapshot or of a part of a template, unless its last mark is recent.
+pub(super) async fn note_use(
+    context: &Arc<NodeContext>,
+    scope: DomainScope,
+    r: request::Sandbox,
+) -> OperationResult {
+    let id = parse_sandbox_id(&r.id)?;
+    let group = context.shard_map.of_sandbox(&id);
+    let needs_mark = move |context: &NodeContext| {
+        let Some((sandbox, rest)) = load_rest(context, &scope, id)? else {
+            return Ok(false);
+        };
+        let rules = load_local_rules(context)?;
+        let expire = find_expiry(&context.state_of(group), &rules, id, &sandbox)?;
+        Ok(rest.needs_use_mark(&expire, now_ms()))
+    };
+    if context.features.is_agreed(Feature::IdleExpiry)
+        && context.read_group(group, needs_mark).await?
+    {
+        let mark = op::Op::MarkUse(op::MarkTurn { sandbox: r.id });
+        context.propose_deleting(group, mark).await?;
+    }
+    Ok(DONE)
+}
+
 /// Returns a record that is empty unless the sandbox is marked as stopped.
 pub(super) async fn find_stop(
     context: &Arc<NodeContext>,
@@ -167,6 +239,9 @@ pub(super) async fn set_retention_rules(
     let rules = RetentionRules::decode(&r.rules).map_err(|e| RequestError::invalid(e.0))?;
     if r.rules != rules.encode() || rules.has_automatic() {
         features::require(context, Feature::Expiry).await?;
+    }
+    if r.rules != rules.encode() || rules.has_idle_times() {
+        features::require(context, Feature::IdleExpiry).await?;
     }
     if rules.has_team_rule() {
         features::require(context, Feature::TeamRules).await?;

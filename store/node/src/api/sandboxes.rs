@@ -32,7 +32,7 @@ const NAME_ATTEMPTS: usize = 8;
 /// Limit of the sandboxes in a page.
 const MAX_PAGE_SANDBOXES: usize = 256;
 /// Estimated bytes of an item in a page, besides its fields of variable length.
-const ITEM_OVERHEAD: usize = 64;
+pub(super) const ITEM_OVERHEAD: usize = 64;
 
 /// Proposes a command to a sandbox's shard. If another node leads it, the client is sent there.
 pub(super) async fn propose_to_shard(
@@ -187,7 +187,7 @@ pub(super) fn sandbox_exists(
 
 /// Loads the other records of a sandbox whose state row was read. Returns `None` if the sandbox was
 /// removed since.
-fn load_sandbox(
+pub(super) fn load_sandbox(
     context: &NodeContext,
     group: GroupId,
     id: SandboxId,

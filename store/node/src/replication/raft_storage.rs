@@ -13,6 +13,7 @@ use crate::replication::raft_log;
 use crate::storage::bodies::{self, BodyStore, DamagedBodies};
 use crate::storage::body_guard::Holds;
 use crate::storage::db::{Batch, Db, DbError};
+use crate::storage::sandbox_changes::SandboxChanges;
 use crate::storage::shard_map::SharedShardMap;
 
 impl From<DbError> for DiskError {
@@ -33,6 +34,7 @@ pub(crate) struct NodeDisk {
     /// Damaged bodies count as missing, so a log entry that names one makes the core fetch it.
     pub(crate) damaged: Arc<DamagedBodies>,
     pub(crate) holds: Holds,
+    pub(crate) changes: SandboxChanges,
 }
 
 /// Collects the core's writes in one batch.
@@ -58,7 +60,9 @@ fn changes_cluster(op: &DiskOp) -> bool {
 impl Disk for NodeDisk {
     fn write(&mut self, ops: &[DiskOp], sync: bool) -> Result<(), DiskError> {
         let batch = build_batch(&self.db, ops)?;
+        let changes = SandboxChanges::find_in(&self.db, ops);
         self.db.commit(batch, sync)?;
+        self.changes.add(changes);
         if ops.iter().any(changes_cluster) {
             self.shard_map.reload(&self.db)?;
         }

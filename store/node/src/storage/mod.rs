@@ -7,5 +7,7 @@ pub mod db;
 pub(crate) mod files;
 mod old_libstdcxx;
 pub(crate) mod revocations;
+pub(crate) mod sandbox_changes;
+pub(crate) mod sandbox_counts;
 pub mod segments;
 pub(crate) mod shard_map;

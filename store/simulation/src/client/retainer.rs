@@ -24,6 +24,9 @@ const EXPIRY: Expiry = Expiry {
     turns_ms: 1000,
     stopped_ms: 1000,
     images_ms: 0,
+    sleeping_ms: 0,
+    snapshots_ms: 0,
+    templates_ms: 0,
 };
 
 /// Runs until the world stops its clients.

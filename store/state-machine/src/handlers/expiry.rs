@@ -20,6 +20,7 @@ use crate::kv::{KvRead, ReadError, Write};
 use crate::records::{SandboxState, Tombstone};
 use crate::refusal::Refusal;
 use crate::reply::Reply;
+use crate::rest::{Rest, find_gateway_kind};
 
 fn update_ages(state: &dyn KvRead, key: Vec<u8>, change: impl FnOnce(&mut Ages)) -> HandlerResult {
     let old = Ages::load(state, &key)?;
@@ -108,6 +109,63 @@ pub(crate) fn expire_sandbox(state: &dyn KvRead, c: &op::ExpireSandbox) -> Handl
         let ages = Ages::load(state, &keys::sandbox_ages(&id))?;
         if ages.find_stop_time(sandbox) != Some(c.stopped_ms) {
             let text = format!("sandbox {id} has run since its expiry was planned");
+            return refuse(ErrorKind::Conflict, text);
+        }
+    }
+    let removal = request::RemoveSandbox {
+        id: c.sandbox.clone(),
+        epoch: sandbox.map_or(0, |sandbox| sandbox.epoch.0),
+    };
+    remove_sandbox(state, &removal, &DomainScope::All)
+}
+
+/// A repeated mark keeps the time of the first.
+pub(crate) fn mark_asleep(
+    state: &dyn KvRead,
+    c: &request::MarkAsleep,
+    scope: &DomainScope,
+    now_ms: u64,
+) -> HandlerResult {
+    let id = parse_sandbox_id(&c.sandbox)?;
+    let sandbox = load_owned_sandbox(state, &id, scope, c.epoch)?;
+    if sandbox.meta_version != c.version {
+        let text = format!("sandbox {id} has changed since its sleep was seen");
+        return refuse(ErrorKind::Conflict, text);
+    }
+    if Rest::load(state, &id, &sandbox)?.is_some() {
+        return accept_unchanged(Reply::Done);
+    }
+    update_ages(state, keys::idle_ages(&id), |ages| {
+        ages.marks.clear();
+        ages.add_mark(sandbox.meta_version, now_ms);
+        ages.stop = Some(Stop {
+            epoch: sandbox.epoch,
+            turns: sandbox.turns,
+            at_ms: now_ms,
+        });
+    })
+}
+
+pub(crate) fn mark_use(state: &dyn KvRead, c: &op::MarkTurn, now_ms: u64) -> HandlerResult {
+    let id = parse_sandbox_id(&c.sandbox)?;
+    if find_gateway_kind(&load_existing(state, &id)?).is_none() {
+        return accept_unchanged(Reply::Done);
+    }
+    update_ages(state, keys::idle_ages(&id), |ages| {
+        *ages = Ages::default();
+        ages.add_mark(0, now_ms);
+    })
+}
+
+/// As [`expire_sandbox`], for a sleeping sandbox, a snapshot or a part of a template.
+pub(crate) fn expire_idle(state: &dyn KvRead, c: &op::ExpireSandbox) -> HandlerResult {
+    let id = parse_sandbox_id(&c.sandbox)?;
+    let sandbox = load_sandbox(state, &id)?;
+    if let Some(sandbox) = &sandbox {
+        check_unedited(&id, sandbox, c.edits)?;
+        let since_ms = Rest::load(state, &id, sandbox)?.and_then(|rest| rest.since_ms);
+        if since_ms != Some(c.stopped_ms) {
+            let text = format!("sandbox {id} was used since its expiry was planned");
             return refuse(ErrorKind::Conflict, text);
         }
     }

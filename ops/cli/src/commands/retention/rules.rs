@@ -4,16 +4,18 @@ use std::time::Duration;
 
 use clap::Args;
 use tidepool_proto::DomainId;
+use tidepool_proto::api::overview::{ExpiryPreview, RulePreview};
 use tidepool_proto::api::retention::{Expiry, Keep, Label, Rule, RuleList, SetRule};
 use tidepool_proto::labels::parse_label;
 use tidepool_startup::seconds::parse_time;
 
 use super::plan::{format_scope, name_scope};
 use crate::client::Client;
+use crate::commands::df::name_kind;
 use crate::failure::Failure;
 use crate::human;
 use crate::store::StoreArgs;
-use crate::ui::{Ui, left, table};
+use crate::ui::{Ui, flexible, left, right, table};
 
 #[derive(Debug, Args)]
 pub(crate) struct SetArgs {
@@ -53,6 +55,15 @@ pub(crate) struct SetArgs {
     /// Delete a sandbox with all its checkpoints this long after it was stopped or removed
     #[arg(long, requires = "auto", value_name = "DURATION", value_parser = parse_lifetime)]
     expire_stopped: Option<Duration>,
+    /// Delete a sandbox with all its checkpoints once it has slept for this long
+    #[arg(long, requires = "auto", value_name = "DURATION", value_parser = parse_lifetime)]
+    expire_sleeping: Option<Duration>,
+    /// Delete a snapshot of the E2B API that no client has used for this long
+    #[arg(long, requires = "auto", value_name = "DURATION", value_parser = parse_lifetime)]
+    expire_snapshots: Option<Duration>,
+    /// Delete a template of the E2B API, or one of its builds, that no client has used for this long
+    #[arg(long, requires = "auto", value_name = "DURATION", value_parser = parse_lifetime)]
+    expire_templates: Option<Duration>,
     /// Delete an image that no sandbox has used for this long
     #[arg(long, requires = "auto", value_name = "DURATION", value_parser = parse_lifetime)]
     #[arg(conflicts_with_all = ["sandbox", "label"])]
@@ -60,6 +71,9 @@ pub(crate) struct SetArgs {
     /// Remove the rule, so that a broader rule applies again
     #[arg(long, conflicts_with = "auto")]
     clear: bool,
+    /// Show what the rules would delete with this rule, and change nothing
+    #[arg(long)]
+    dry_run: bool,
 }
 
 fn parse_lifetime(text: &str) -> Result<Duration, String> {
@@ -90,6 +104,9 @@ fn build_request(args: &SetArgs, team: Option<String>) -> Result<SetRule, Failur
         turns_ms: count_ms(args.expire_turns),
         stopped_ms: count_ms(args.expire_stopped),
         images_ms: count_ms(args.expire_images),
+        sleeping_ms: count_ms(args.expire_sleeping),
+        snapshots_ms: count_ms(args.expire_snapshots),
+        templates_ms: count_ms(args.expire_templates),
     };
     const KEEP_OPTIONS: &str = "--keep-last, --keep-within, --hourly, --daily or --weekly";
     if args.clear && keep != Keep::default() {
@@ -128,6 +145,12 @@ pub(super) async fn set_rule(
 ) -> Result<(), Failure> {
     let request = build_request(&args, team)?;
     let store = args.store.open(client).await?;
+    if args.dry_run {
+        let preview = store.preview_rule(&request).await?;
+        ui.print_result(&preview, || describe_preview(&preview))?;
+        ui.note("this was a dry run: the rules are unchanged");
+        return Ok(());
+    }
     let before = store.list_rules().await?;
     let after = store.set_rule(&request).await?;
     print_rules(&after, ui)?;
@@ -138,6 +161,34 @@ pub(super) async fn set_rule(
         ui.note("this rule deletes nothing by itself: add --auto, or use `retention plan`");
     }
     Ok(())
+}
+
+fn describe_preview(preview: &RulePreview) -> String {
+    let checkpoints = format!(
+        "the rules would remove {} of {}, which frees about {}",
+        preview.removes,
+        human::count(preview.removes + preview.keeps, "checkpoint", "checkpoints"),
+        human::size(preview.bytes_back)
+    );
+    if preview.expiring.is_empty() {
+        return checkpoints;
+    }
+    let row = |one: &ExpiryPreview| {
+        vec![
+            name_kind(one.kind),
+            one.count.to_string(),
+            one.due.map_or("?".into(), |due| due.to_string()),
+            human::escape(&one.names.join(", ")),
+        ]
+    };
+    let columns = [
+        left("KIND"),
+        right("EXPIRING"),
+        right("AT ONCE"),
+        flexible("NAMES"),
+    ];
+    let rows = table(&columns, preview.expiring.iter().map(row).collect());
+    format!("{}\n{checkpoints}", rows.trim_end())
 }
 
 /// Names the options of each rule whose scope has another rule now.
@@ -163,12 +214,10 @@ fn format_options(rule: &Rule) -> String {
         ("hourly", count(keep.hourly)),
         ("daily", count(keep.daily)),
         ("weekly", count(keep.weekly)),
-        ("expire-turns", time(expire.turns_ms)),
-        ("expire-stopped", time(expire.stopped_ms)),
-        ("expire-images", time(expire.images_ms)),
     ];
-    let options = values
-        .into_iter()
+    let times = (expire.list_times()).map(|(kind, ms)| (format!("expire-{kind}"), time(ms)));
+    let values = values.map(|(name, value)| (name.to_owned(), value));
+    let options = (values.into_iter().chain(times))
         .filter_map(|(name, value)| Some(format!("--{name} {}", value?)));
     let auto = rule.auto.then(|| "--auto".to_owned());
     Vec::from_iter(options.chain(auto)).join(" ")
@@ -206,11 +255,7 @@ fn format_expiry(expire: &Expiry) -> String {
     if expire.is_never() {
         return "-".to_owned();
     }
-    let times = [
-        ("turns", expire.turns_ms),
-        ("stopped", expire.stopped_ms),
-        ("images", expire.images_ms),
-    ];
+    let times = expire.list_times();
     let set = times.iter().filter(|(_, ms)| *ms > 0);
     let parts = set.map(|(what, ms)| format!("{what} {}", human::duration(ms / 1000)));
     parts.collect::<Vec<_>>().join(", ")

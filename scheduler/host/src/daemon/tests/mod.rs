@@ -7,3 +7,4 @@ mod placement;
 mod quotas;
 mod refusals;
 mod rig;
+mod space;

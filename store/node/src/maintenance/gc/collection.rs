@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tidepool_proto::api::space::StoreUsage;
 use tidepool_proto::wire::{join_names, request, response};
 use tidepool_proto::{ChunkName, ErrorKind, GcRound, GroupId};
 use tidepool_store_state_machine::gc::SPLIT_UNDER_WAY;
@@ -16,6 +17,7 @@ use super::marker::{Marked, Marker};
 use super::pages::query_group;
 use super::report::{GcReport, Phase, Progress};
 use super::uploads::{Patience, wait_for_uploads};
+use super::usage::Tally;
 use crate::context::NodeContext;
 use crate::replication::driver::now_ms;
 use crate::request_error::RequestError;
@@ -33,6 +35,7 @@ pub(super) struct Collection {
     /// The memory for marks.
     mark_bytes: u64,
     held: Arc<HeldRoots>,
+    tally: Tally,
 }
 
 impl Collection {
@@ -54,11 +57,12 @@ impl Collection {
             removed_checkpoints,
             mark_bytes,
             held,
+            tally: Tally::default(),
         }
     }
 
-    /// Runs the collection and returns its final report.
-    pub(super) async fn run(mut self, patience: &Patience) -> GcReport {
+    /// Runs the collection. Returns its final report, and the usage if it has measured all.
+    pub(super) async fn run(mut self, patience: &Patience) -> (GcReport, Option<StoreUsage>) {
         let result = self.collect(patience).await;
         let mut report = self.progress.report;
         report.ended_ms = now_ms();
@@ -84,7 +88,17 @@ impl Collection {
                 report.error = Some(e.text().to_owned());
             }
         }
-        report
+        let is_whole = report.phase == Phase::Done && !report.dry;
+        let usage = self
+            .tally
+            .into_rows()
+            .filter(|_| is_whole)
+            .map(|rows| StoreUsage {
+                round: report.round,
+                measured_ms: report.ended_ms,
+                rows,
+            });
+        (report, usage)
     }
 
     async fn collect(&mut self, patience: &Patience) -> Result<(), RequestError> {
@@ -101,6 +115,7 @@ impl Collection {
             }
             // The new plan has other slices, so the garbage that still exists is counted anew.
             (plan, slice) = (plan.double(), 0);
+            self.tally = Tally::default();
             let report = &mut self.progress.report;
             (report.garbage, report.garbage_bytes) = (report.swept, report.swept_bytes);
         }
@@ -121,7 +136,13 @@ impl Collection {
         self.progress.enter(Phase::Mark);
         let map = self.context.shard_map.get();
         let removed = &self.removed_checkpoints;
-        let marker = Marker::new(&self.context, &mut self.progress, removed, marks);
+        let marker = Marker::new(
+            &self.context,
+            &mut self.progress,
+            removed,
+            marks,
+            &mut self.tally,
+        );
         let Some(Marked { marks, purges }) = marker.mark_reachable(&self.held).await? else {
             return Ok(None);
         };

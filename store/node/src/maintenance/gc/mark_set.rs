@@ -63,12 +63,15 @@ impl MarkSet {
         }
     }
 
-    pub(super) fn insert(&mut self, name: &ChunkName) {
+    /// Returns whether the chunk belongs to this slice and is new. May wrongly return false.
+    pub(super) fn insert(&mut self, name: &ChunkName) -> bool {
+        let before = self.set_bits;
         for at in self.bits_of(name).into_iter().flatten() {
             let (word, bit) = (&mut self.words[(at / 64) as usize], 1 << (at % 64));
             self.set_bits += u64::from(*word & bit == 0);
             *word |= bit;
         }
+        self.set_bits > before
     }
 
     /// Whether a chunk belongs to this slice and was not marked. May wrongly return false.
@@ -120,7 +123,9 @@ mod tests {
         let mut spared: Vec<u32> = (20_000..40_000).collect();
         for slice in 0..plan.slices {
             let mut marks = MarkSet::new(plan, slice);
-            (0..20_000).for_each(|i| marks.insert(&name(i)));
+            for i in 0..20_000 {
+                marks.insert(&name(i));
+            }
             assert!(!marks.is_overfull());
             assert!(!(0..20_000).any(|i| marks.is_garbage(&name(i))));
             spared.retain(|i| !marks.is_garbage(&name(*i)));
@@ -160,7 +165,9 @@ mod tests {
     fn set_that_was_planned_too_small_is_overfull_until_it_has_doubled_enough() {
         let is_overfull = |plan| {
             let mut marks = MarkSet::new(plan, 0);
-            (0..20_000).for_each(|i| marks.insert(&name(i)));
+            for i in 0..20_000 {
+                marks.insert(&name(i));
+            }
             marks.is_overfull()
         };
         let small = MarkPlan::new(1, 1 << 20, 7);

@@ -13,8 +13,9 @@ use tokio::task::JoinSet;
 
 use super::held_roots::HeldRoots;
 use super::mark_set::MarkSet;
-use super::pages::{ChunkLinks, query_group, query_links};
+use super::pages::{ChunkLinks, query_group, query_links_and_lens};
 use super::report::Progress;
+use super::usage::{Owner, Tally};
 use crate::context::NodeContext;
 use crate::request_error::RequestError;
 
@@ -22,6 +23,9 @@ use crate::request_error::RequestError;
 const BATCH: usize = MAX_NAMES;
 /// Number of groups that are asked at the same time.
 const PARALLEL_GROUPS: usize = 8;
+
+/// So many roots are sorted by their owners at a time.
+const SORTED_ROOTS: usize = 1 << 20;
 
 /// The result of marking.
 pub(super) struct Marked {
@@ -45,6 +49,12 @@ pub(super) struct Marker<'a> {
     pending: Vec<ChunkName>,
     /// Links that led to no chunk.
     missing: u64,
+    /// Roots that wait for their owner's turn, and their number.
+    roots: BTreeMap<Owner, Vec<ChunkName>>,
+    root_count: usize,
+    /// The size of the chunks that were newly marked since the last owner's turn.
+    marked_bytes: u64,
+    tally: &'a mut Tally,
 }
 
 impl<'a> Marker<'a> {
@@ -53,6 +63,7 @@ impl<'a> Marker<'a> {
         progress: &'a mut Progress,
         removed_checkpoints: &'a Bytes,
         marks: MarkSet,
+        tally: &'a mut Tally,
     ) -> Self {
         Self {
             context,
@@ -63,6 +74,10 @@ impl<'a> Marker<'a> {
             visited: HashSet::new(),
             pending: Vec::new(),
             missing: 0,
+            roots: BTreeMap::new(),
+            root_count: 0,
+            marked_bytes: 0,
+            tally,
         }
     }
 
@@ -88,9 +103,10 @@ impl<'a> Marker<'a> {
                 };
                 self.progress.report.roots += page.items;
                 purges.extend(decode_purge(group, page.purge)?.map(|op| (group, op)));
-                let (names, _) = page.names.as_chunks::<32>();
-                self.pending.extend(names.iter().map(|n| ChunkName(*n)));
-                self.follow_links().await?;
+                self.add_roots(&page.names, &page.owners);
+                if self.root_count >= SORTED_ROOTS {
+                    self.follow_roots().await?;
+                }
                 if self.marks.is_overfull() {
                     return Ok(None);
                 }
@@ -101,6 +117,7 @@ impl<'a> Marker<'a> {
                 after = page.next;
             }
         }
+        self.follow_roots().await?;
         self.progress.report.missing = Some(self.missing);
         // Last, so that the holds that began meanwhile count too.
         self.pending = held.list();
@@ -113,6 +130,33 @@ impl<'a> Marker<'a> {
             marks: self.marks,
             purges,
         }))
+    }
+
+    /// Every name is added, whatever `owners` says.
+    fn add_roots(&mut self, names: &[u8], owners: &[response::RootOwner]) {
+        let mut names = names.as_chunks::<32>().0.iter().map(|n| ChunkName(*n));
+        self.root_count += names.len();
+        for message in owners {
+            let Some(owner) = Owner::from_message(message) else {
+                break;
+            };
+            let own = names.by_ref().take(message.names as usize);
+            self.roots.entry(owner).or_default().extend(own);
+        }
+        self.tally.is_incomplete |= names.len() > 0;
+        self.roots.entry(Owner::REMOVED).or_default().extend(names);
+    }
+
+    /// Follows the waiting roots owner by owner, and counts the bytes that each reaches first.
+    async fn follow_roots(&mut self) -> Result<(), RequestError> {
+        self.root_count = 0;
+        while let Some((owner, roots)) = self.roots.pop_first() {
+            self.pending.extend(roots);
+            self.follow_links().await?;
+            self.tally
+                .add(owner, std::mem::take(&mut self.marked_bytes));
+        }
+        Ok(())
     }
 
     /// Marks the pending chunks and all chunks reachable from them. Works depth first, which keeps
@@ -138,6 +182,7 @@ impl<'a> Marker<'a> {
                     self.mark_chunks(read??);
                 }
             }
+            self.progress.publish();
         }
         Ok(())
     }
@@ -151,9 +196,14 @@ impl<'a> Marker<'a> {
     /// are pending again.
     fn mark_chunks(&mut self, read: ReadLinks) {
         self.pending.extend(&read.names[read.first.len()..]);
+        self.tally.is_incomplete |= read.lens.len() < read.first.len();
+        let mut lens = read.lens.into_iter();
         for (name, links) in read.first {
+            let len = u64::from(lens.next().unwrap_or(0));
             // A missing chunk is marked too: an upload may be bringing it back.
-            self.marks.insert(&name);
+            if self.marks.insert(&name) {
+                self.marked_bytes += len;
+            }
             self.missing += u64::from(links.is_none());
             if let Some(links) = links.filter(|links| !links.is_empty()) {
                 self.visited.insert(self.shorten_name(&name));
@@ -168,6 +218,7 @@ impl<'a> Marker<'a> {
 struct ReadLinks {
     names: Vec<ChunkName>,
     first: Vec<ChunkLinks>,
+    lens: Vec<u32>,
 }
 
 async fn read_first_links(
@@ -175,8 +226,8 @@ async fn read_first_links(
     group: GroupId,
     names: Vec<ChunkName>,
 ) -> Result<ReadLinks, RequestError> {
-    let first = query_links(&context, group, &names).await?;
-    Ok(ReadLinks { names, first })
+    let (first, lens) = query_links_and_lens(&context, group, &names).await?;
+    Ok(ReadLinks { names, first, lens })
 }
 
 /// Decodes the purge command of a page of roots, if it has one.

@@ -13,12 +13,15 @@ mod marker;
 mod pages;
 mod report;
 mod uploads;
+mod usage;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tidepool_proto::api::space::StoreUsage;
 use tidepool_proto::wire::{array, request, response, split_names};
 use tidepool_proto::{ErrorKind, GcRound, GroupId};
 use tidepool_store_state_machine::gc::SPLIT_UNDER_WAY;
@@ -62,6 +65,18 @@ pub(crate) struct Collector {
     held: Arc<HeldRoots>,
     /// Held while an order is placed.
     operators: Mutex<OperatorTurn>,
+    /// The last measurement of this node.
+    usage: Mutex<StoreUsage>,
+}
+
+/// The row of the last collection. Readers of the report alone skip the usage.
+#[derive(Serialize, Deserialize)]
+struct StoredReport {
+    #[serde(flatten)]
+    report: GcReport,
+    /// That of the last collection that has succeeded.
+    #[serde(default)]
+    usage: StoreUsage,
 }
 
 /// Gives operators precedence over automatic collections.
@@ -85,6 +100,7 @@ impl Collector {
             mark_bytes,
             held: Arc::default(),
             operators: Mutex::default(),
+            usage: Mutex::default(),
         };
         (collector, queue)
     }
@@ -191,6 +207,21 @@ impl Collector {
         encode_report(&self.latest.choose_newer(stored))
     }
 
+    /// Returns the bytes that the last successful collection has found in use.
+    pub(crate) async fn report_usage(&self) -> Result<response::Op, RequestError> {
+        let json = serde_json::to_vec(&self.read_usage().await?).expect("it has only text keys");
+        Ok(response::Op::Record(json.into()))
+    }
+
+    async fn read_usage(&self) -> Result<StoreUsage, RequestError> {
+        let read = |c: &NodeContext| Ok(c.db.get_state(GroupId::META, &keys::gc_report())?);
+        let row = self.context.read_group(GroupId::META, read).await?;
+        let stored = row.and_then(|json| serde_json::from_slice::<StoredReport>(&json).ok());
+        let own = self.usage.lock().clone();
+        let newer = stored.filter(|stored| stored.usage.round > own.round);
+        Ok(newer.map_or(own, |stored| stored.usage))
+    }
+
     /// Carries out orders, one after the other, until the task is aborted.
     pub(crate) async fn run(self: Arc<Self>, mut orders: GcOrders) {
         while let Some(order) = orders.recv().await {
@@ -203,7 +234,10 @@ impl Collector {
                 self.mark_bytes,
                 self.held.clone(),
             );
-            let report = collection.run(&order.patience).await;
+            let (report, usage) = collection.run(&order.patience).await;
+            if let Some(usage) = usage {
+                *self.usage.lock() = usage;
+            }
             {
                 let mut operators = self.operators.lock();
                 if std::mem::take(&mut operators.is_waiting) {
@@ -220,9 +254,15 @@ impl Collector {
 
     /// Stores a report for queries after a restart. A failure only loses the report.
     async fn store_report(&self, report: &GcReport) {
-        if !report.dry
-            && let Ok(json) = serde_json::to_vec(report)
-        {
+        if report.dry {
+            return;
+        }
+        let usage = self.read_usage().await;
+        let stored = StoredReport {
+            report: report.clone(),
+            usage: usage.unwrap_or_else(|_| self.usage.lock().clone()),
+        };
+        if let Ok(json) = serde_json::to_vec(&stored) {
             let op = op::Op::ReportGc(op::ReportGc {
                 round: report.round.0,
                 report: json.into(),

@@ -10,18 +10,22 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
+use tidepool_proto::api::space::UsageKind;
 use tidepool_proto::body;
 use tidepool_proto::manifest::Manifest;
+use tidepool_proto::teams::find_team;
 use tidepool_proto::turn::TurnHeader;
 use tidepool_proto::wire::{
     ABSENT, ANSWER_BYTES, WireError, join_names, request, response, split_names,
 };
-use tidepool_proto::{ChunkName, ErrorKind, GcRound, GroupId, SandboxId};
+use tidepool_proto::{CheckpointId, ChunkName, ErrorKind, GcRound, GroupId, SandboxId};
 use tidepool_store_state_machine::keys::{self, Table};
+use tidepool_store_state_machine::rest::Rest;
 use tidepool_store_state_machine::{
-    ChunkState, Command, GcState, ImageState, ManifestRow, Tombstone, op,
+    ChunkState, Command, GcState, ImageState, ManifestRow, SandboxState, Tombstone, op,
 };
 
+use super::usage::Owner;
 use crate::context::NodeContext;
 use crate::request_error::RequestError;
 
@@ -57,6 +61,15 @@ pub(crate) async fn query_links(
     group: GroupId,
     names: &[ChunkName],
 ) -> Result<Vec<ChunkLinks>, RequestError> {
+    Ok(query_links_and_lens(context, group, names).await?.0)
+}
+
+/// As [`query_links`], with the lengths of the bodies. A node before 0.7 tells none.
+pub(super) async fn query_links_and_lens(
+    context: &Arc<NodeContext>,
+    group: GroupId,
+    names: &[ChunkName],
+) -> Result<(Vec<ChunkLinks>, Vec<u32>), RequestError> {
     let unexpected = || RequestError::unexpected_answer(format!("group {group}"));
     let query = request::Op::GcLinks(request::GcLinks {
         group: group.0,
@@ -81,7 +94,11 @@ pub(crate) async fn query_links(
             own.map(|own| own.iter().map(|n| ChunkName(*n)).collect()),
         ));
     }
-    Ok(chunks)
+    let (lens, _) = page.lens.as_chunks::<4>();
+    Ok((
+        chunks,
+        lens.iter().map(|len| u32::from_le_bytes(*len)).collect(),
+    ))
 }
 
 fn check_group(context: &NodeContext, group: GroupId) -> Result<(), RequestError> {
@@ -130,6 +147,9 @@ struct RootPage<'a> {
     purged_checkpoints: BytesMut,
     /// The sandbox of the last row, and the round in which it was removed, if it was.
     last_sandbox: Option<(SandboxId, Option<GcRound>)>,
+    owners: Vec<response::RootOwner>,
+    /// The sandbox of the last root, the owner of its newest checkpoint, and that checkpoint.
+    last_owner: Option<(SandboxId, Owner, Option<CheckpointId>)>,
 }
 
 impl RootPage<'_> {
@@ -139,12 +159,44 @@ impl RootPage<'_> {
         removed_in.is_none_or(|round| self.round != GcRound::NONE && round >= self.round)
     }
 
-    fn add_names(&mut self, names: impl IntoIterator<Item = ChunkName>) {
-        let before = self.names.len();
+    fn add_names(&mut self, owner: &Owner, names: impl IntoIterator<Item = ChunkName>) {
+        let mut count = 0;
         for name in names {
             self.names.put_slice(&name.0);
+            count += 1;
         }
-        self.items += u64::from(self.names.len() > before);
+        if count > 0 {
+            self.items += 1;
+            owner.append_to(&mut self.owners, count);
+        }
+    }
+
+    /// Finds the owner of a checkpoint or, without one, of a turn.
+    fn find_owner(&mut self, id: SandboxId, checkpoint: Option<CheckpointId>) -> Owner {
+        let last = self.last_owner.take().filter(|(last, ..)| *last == id);
+        let last =
+            last.unwrap_or_else(|| self.load_owner(id).unwrap_or((id, Owner::REMOVED, None)));
+        let (_, owner, head) = self.last_owner.insert(last);
+        let kind = match checkpoint {
+            _ if *owner == Owner::REMOVED => owner.kind,
+            None => UsageKind::Turns,
+            Some(_) if checkpoint == *head => owner.kind,
+            Some(_) => UsageKind::OldCheckpoints,
+        };
+        let team = owner.team.clone();
+        Owner { kind, team }
+    }
+
+    /// Returns `None` for a removed sandbox. Damage does so too: statistics must stop no collection.
+    fn load_owner(&self, id: SandboxId) -> Option<(SandboxId, Owner, Option<CheckpointId>)> {
+        let row = self.context.db.get_state(self.group, &keys::sandbox(&id));
+        let sandbox = SandboxState::decode(&row.ok()??).ok()?;
+        let rest = Rest::load(&self.context.state_of(self.group), &id, &sandbox).ok()?;
+        let owner = Owner {
+            kind: rest.map_or(UsageKind::Sandboxes, |rest| rest.kind),
+            team: find_team(&sandbox.name).map(String::from),
+        };
+        Some((id, owner, sandbox.head))
     }
 
     /// Returns the round in which a sandbox was removed, if it was. Also adds the sandbox to the
@@ -173,7 +225,8 @@ impl RootPage<'_> {
     fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), RequestError> {
         let table = key.first().copied().unwrap_or_default();
         if table == Table::Image as u8 {
-            self.add_names(ImageState::decode(value)?.roots);
+            let owner = Owner::of_image_row(&String::from_utf8_lossy(&key[1..]));
+            self.add_names(&owner, ImageState::decode(value)?.roots);
             Ok(())
         } else if table == Table::ImageGrave as u8 {
             self.add_removed_image(&key[1..], value)
@@ -185,7 +238,7 @@ impl RootPage<'_> {
     fn add_removed_image(&mut self, key: &[u8], value: &[u8]) -> Result<(), RequestError> {
         let removed_in = keys::removal_round_of(key);
         if self.is_root(removed_in) {
-            self.add_names(ImageState::decode(value)?.roots);
+            self.add_names(&Owner::REMOVED, ImageState::decode(value)?.roots);
         } else {
             self.purge.images.push(Bytes::copy_from_slice(key));
         }
@@ -204,7 +257,10 @@ impl RootPage<'_> {
         if table == Table::Turn as u8 {
             let record =
                 TurnHeader::decode(value).map_err(|e| RequestError::corruption(e.to_string()))?;
-            self.add_names(record.links);
+            if !record.links.is_empty() {
+                let owner = self.find_owner(SandboxId(*id), None);
+                self.add_names(&owner, record.links);
+            }
             return Ok(());
         }
         let row = ManifestRow::decode(value)?;
@@ -220,7 +276,11 @@ impl RootPage<'_> {
         let manifest = Manifest::decode(row.manifest).map_err(|e| {
             RequestError::corruption(format!("the manifest of checkpoint {}: {e}", row.id))
         })?;
-        self.add_names(manifest.links());
+        let owner = match row.removed {
+            Some(_) => Owner::REMOVED,
+            None => self.find_owner(SandboxId(*id), Some(row.id)),
+        };
+        self.add_names(&owner, manifest.links());
         Ok(())
     }
 
@@ -240,6 +300,7 @@ impl RootPage<'_> {
             names: self.names.freeze(),
             next,
             lens: Bytes::new(),
+            owners: self.owners,
         }
     }
 }
@@ -270,6 +331,8 @@ pub(crate) async fn read_roots(
                 purged_sandboxes: BytesMut::new(),
                 purged_checkpoints: BytesMut::new(),
                 last_sandbox: None,
+                owners: Vec::new(),
+                last_owner: None,
             };
             let mut next = Bytes::new();
             let mut rows = 0;
@@ -322,15 +385,19 @@ pub(crate) async fn read_links(
     context
         .read_group(group, move |context| {
             let (mut counts, mut links) = (BytesMut::new(), BytesMut::new());
+            let mut lens = BytesMut::new();
             for name in &names {
                 if links.len() >= ANSWER_BYTES {
                     break;
                 }
                 let Some(value) = context.db.get_state(group, &keys::chunk(name))? else {
                     counts.put_u32_le(ABSENT);
+                    lens.put_u32_le(0);
                     continue;
                 };
-                if !ChunkState::decode(&value)?.linked {
+                let chunk = ChunkState::decode(&value)?;
+                lens.put_u32_le(chunk.len);
+                if !chunk.linked {
                     counts.put_u32_le(0);
                     continue;
                 }
@@ -348,6 +415,7 @@ pub(crate) async fn read_links(
             Ok(response::Op::GcLinks(response::GcLinks {
                 counts: counts.freeze(),
                 links: links.freeze(),
+                lens: lens.freeze(),
             }))
         })
         .await

@@ -1,4 +1,4 @@
-//! Lets turns, stopped sandboxes and tombstones expire, in the shards that this node leads.
+//! Lets turns, resting sandboxes and tombstones expire, in the shards that this node leads.
 //!
 //! [`Ages`] decides. Each command names the state on which it was decided, so a shard refuses it if
 //! labels or checkpoints have changed meanwhile.
@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use tidepool_proto::api::retention::Expiry;
+use tidepool_proto::api::space::UsageKind;
 use tidepool_proto::features::Feature;
 use tidepool_proto::turn::TurnRecord;
 use tidepool_proto::{GcRound, GroupId, SandboxId, TurnNo};
@@ -15,6 +17,7 @@ use tidepool_store_client::event_queue::NewEvent;
 use tidepool_store_client::operator::retention::fetch_rules;
 use tidepool_store_state_machine::expiry::{Ages, is_turn_needed};
 use tidepool_store_state_machine::keys::{self, Table};
+use tidepool_store_state_machine::rest::Rest;
 use tidepool_store_state_machine::retention::{RetentionRules, SandboxHistory, decode_labels};
 use tidepool_store_state_machine::{KvRead, Reply, SandboxState, Tombstone, gc, op};
 
@@ -40,7 +43,12 @@ struct OldTurns {
 enum Step {
     MarkTurn,
     ExpireTurns(OldTurns),
-    ExpireSandbox { edits: u64, stopped_ms: u64 },
+    /// Begins the time of a snapshot or a template whose last use is unknown.
+    MarkUse,
+    ExpireSandbox {
+        edits: u64,
+        rest: Rest,
+    },
 }
 
 /// The expiries that are complete. They are not searched again.
@@ -90,7 +98,7 @@ impl Expirer {
         }
         let rules = context.run_blocking(load_local_rules).await?;
         let mut expiries = rules.rules.iter().map(|rule| rule.expire);
-        let has_rule = expiries.any(|expire| expire.turns_ms > 0 || expire.stopped_ms > 0);
+        let has_rule = expiries.any(|expire| expire.turns_ms > 0 || expire.removes_sandboxes());
         let earlier = std::mem::take(&mut completed.turns);
         let groups: Vec<GroupId> = context.shard_map.shard_groups().collect();
         let mut result = Ok(());
@@ -130,8 +138,13 @@ impl Expirer {
                         }
                         completed.turns.insert(id, old);
                     }
-                    Step::ExpireSandbox { edits, stopped_ms } => {
-                        skip_outdated(self.expire_sandbox(group, id, edits, stopped_ms).await)?;
+                    Step::MarkUse => {
+                        let sandbox = Bytes::copy_from_slice(&id.0);
+                        let mark = op::Op::MarkUse(op::MarkTurn { sandbox });
+                        skip_outdated(context.propose_deleting(group, mark).await)?;
+                    }
+                    Step::ExpireSandbox { edits, rest } => {
+                        skip_outdated(self.expire_sandbox(group, id, edits, rest).await)?;
                     }
                 }
             }
@@ -168,22 +181,28 @@ impl Expirer {
         group: GroupId,
         sandbox: SandboxId,
         edits: u64,
-        stopped_ms: u64,
+        rest: Rest,
     ) -> Result<(), RequestError> {
         let id = Bytes::copy_from_slice(&sandbox.0);
-        let expire = op::Op::ExpireSandbox(op::ExpireSandbox {
+        let expire = op::ExpireSandbox {
             sandbox: id.clone(),
             edits,
-            stopped_ms,
-        });
+            stopped_ms: rest.since_ms.unwrap_or(0),
+        };
+        let (expire, kind) = match rest.kind {
+            UsageKind::Stopped => (op::Op::ExpireSandbox(expire), "stopped sandbox"),
+            UsageKind::Sleeping => (op::Op::ExpireIdle(expire), "sleeping sandbox"),
+            UsageKind::Snapshots => (op::Op::ExpireIdle(expire), "unused snapshot"),
+            _ => (op::Op::ExpireIdle(expire), "unused template or build"),
+        };
         let read = move |c: &NodeContext| Ok(LocalGroup(c, group).get(&keys::sandbox(&sandbox))?);
         let Some(row) = self.context.run_blocking(read).await? else {
             return Ok(());
         };
         let domain = SandboxState::decode(&row)?.domain;
         if let Reply::Removed { name } = self.context.propose_deleting(group, expire).await? {
-            tracing::info!(sandbox = name, "a stopped sandbox has expired");
-            let message = format!("a retention rule removed the stopped sandbox {name}");
+            tracing::info!(sandbox = name, "a {kind} has expired");
+            let message = format!("a retention rule removed the {kind} {name}");
             let event = NewEvent::new("sandbox.expired", message).about(&name, sandbox);
             self.context.log_event(&domain, event);
             let release = op::Op::ReleaseName(op::ReleaseName { name, id });
@@ -265,13 +284,13 @@ fn plan_page(
     Ok(PlannedPage { steps, last })
 }
 
-/// `sandbox` is read before the other rows, so that its count of edits covers them.
-fn plan_sandbox(
-    shard: &LocalGroup<'_>,
+/// Returns the times of the rule that applies to a sandbox.
+pub(crate) fn find_expiry(
+    shard: &dyn KvRead,
     rules: &RetentionRules,
     id: SandboxId,
     sandbox: &SandboxState,
-) -> Result<Vec<Step>, RequestError> {
+) -> Result<Expiry, RequestError> {
     let history = SandboxHistory {
         id,
         name: sandbox.name.clone(),
@@ -282,19 +301,32 @@ fn plan_sandbox(
         checkpoints: Vec::new(),
     };
     let expire = rules.find_rule(&history).map(|rule| rule.expire);
-    let (expire, now_ms) = (expire.unwrap_or_default(), now_ms());
+    Ok(expire.unwrap_or_default())
+}
+
+/// `sandbox` is read before the other rows, so that its count of edits covers them.
+fn plan_sandbox(
+    shard: &LocalGroup<'_>,
+    rules: &RetentionRules,
+    id: SandboxId,
+    sandbox: &SandboxState,
+) -> Result<Vec<Step>, RequestError> {
+    let (expire, now_ms) = (find_expiry(shard, rules, id, sandbox)?, now_ms());
     let (ages, edits) = (
         Ages::load(shard, &keys::sandbox_ages(&id))?,
         sandbox.count_edits(),
     );
-    let kept = keys::of_sandbox(Table::Keep, &id);
-    if let Some(stopped_ms) = ages.find_stop_time(sandbox)
-        && (1..=now_ms.saturating_sub(stopped_ms)).contains(&expire.stopped_ms)
-        && shard.read_page(&kept, &[], 1)?.is_empty()
-    {
-        return Ok(vec![Step::ExpireSandbox { edits, stopped_ms }]);
-    }
     let mut steps = Vec::new();
+    if expire.removes_sandboxes()
+        && let Some(rest) = Rest::load(shard, &id, sandbox)?
+    {
+        let kept = keys::of_sandbox(Table::Keep, &id);
+        if rest.is_due(&expire, now_ms) && shard.read_page(&kept, &[], 1)?.is_empty() {
+            return Ok(vec![Step::ExpireSandbox { edits, rest }]);
+        }
+        let lacks_mark = rest.since_ms.is_none() && rest.find_lifetime_ms(&expire) > 0;
+        steps.extend(lacks_mark.then_some(Step::MarkUse));
+    }
     if expire.turns_ms > 0 && sandbox.turns > 0 {
         let needs_mark = ages.needs_mark(sandbox.last_turn.0, expire.turns_ms, now_ms);
         steps.extend(needs_mark.then_some(Step::MarkTurn));

@@ -50,7 +50,7 @@ pub(super) fn leads_group(context: &NodeContext, group: GroupId) -> bool {
 }
 
 /// Reads the rules from this node's replica, which may be behind. No deletion may rest on them.
-pub(super) fn load_local_rules(context: &NodeContext) -> Result<RetentionRules, RequestError> {
+pub(crate) fn load_local_rules(context: &NodeContext) -> Result<RetentionRules, RequestError> {
     let row = context.meta().get(&keys::retention_rules())?;
     let rules = row.map(|row| RetentionRules::decode(&row)).transpose()?;
     Ok(rules.unwrap_or_default())

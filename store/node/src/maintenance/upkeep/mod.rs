@@ -41,6 +41,8 @@ use crate::request_error::RequestError;
 use collections::Collections;
 use disk::DiskWatch;
 use expiry::Expirer;
+pub(crate) use expiry::find_expiry;
+pub(crate) use group::load_local_rules;
 use mending::Mending;
 use retention::Retainer;
 use scrubs::Scrubs;

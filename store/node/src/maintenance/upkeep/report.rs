@@ -70,7 +70,7 @@ pub(super) fn build_report(
             collected_ms: collection.ended_ms,
             scrubbed_ms: scrub.ended_ms,
         },
-        expires_sandboxes: rules.iter().any(|rule| rule.expire.stopped_ms > 0),
+        expires_sandboxes: rules.iter().any(|rule| rule.expire.removes_sandboxes()),
         warnings: conditions.iter().map(Condition::to_sentence).collect(),
         conditions,
         releases: [(context.node_id.0, describe_release())].into(),

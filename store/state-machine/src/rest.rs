@@ -1,0 +1,143 @@
+//! The states in which a rule can let a whole sandbox expire, and the time at which it is due.
+//!
+//! The leader of a shard decides with [`Rest`], and `handlers::expiry` checks the decision again.
+//! Collections and the preview of a rule use it too. See `docs/design/26-upkeep.md`.
+
+use tidepool_proto::SandboxId;
+use tidepool_proto::api::retention::Expiry;
+use tidepool_proto::api::space::UsageKind;
+use tidepool_proto::wire::response;
+
+use crate::expiry::{Ages, MARKS_PER_LIFETIME};
+use crate::keys;
+use crate::kv::{KvRead, ReadError};
+use crate::records::SandboxState;
+
+/// The longest time after the mark of a use in which further uses leave no mark.
+const MAX_USE_SPACING_MS: u64 = 60_000;
+/// The kinds in the order of their codes in messages, which begin with 1.
+const KINDS: [UsageKind; 4] = [
+    UsageKind::Stopped,
+    UsageKind::Sleeping,
+    UsageKind::Snapshots,
+    UsageKind::Templates,
+];
+
+/// A sandbox that is stopped, sleeps, or holds a snapshot or a part of a template.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rest {
+    pub kind: UsageKind,
+    /// The time of its stop, of its sleep, or of its last noted use.
+    pub since_ms: Option<u64>,
+}
+
+impl Rest {
+    /// Returns `None` for a sandbox that may be running.
+    pub fn load(
+        state: &dyn KvRead,
+        id: &SandboxId,
+        sandbox: &SandboxState,
+    ) -> Result<Option<Self>, ReadError> {
+        let stop = Ages::load(state, &keys::sandbox_ages(id))?.find_stop_time(sandbox);
+        if stop.is_some() {
+            return Ok(Some(Self {
+                kind: UsageKind::Stopped,
+                since_ms: stop,
+            }));
+        }
+        let ages = Ages::load(state, &keys::idle_ages(id))?;
+        let mark = ages.marks.last();
+        if let Some(kind) = find_gateway_kind(sandbox) {
+            let since_ms = mark.map(|mark| mark.at_ms);
+            return Ok(Some(Self { kind, since_ms }));
+        }
+        let is_current = mark.is_some_and(|mark| mark.count == sandbox.meta_version);
+        let since_ms = ages.find_stop_time(sandbox).filter(|_| is_current);
+        let kind = UsageKind::Sleeping;
+        Ok(since_ms.map(|_| Self { kind, since_ms }))
+    }
+
+    /// Returns whether its time counts from its last use.
+    pub fn is_of_gateway(&self) -> bool {
+        matches!(self.kind, UsageKind::Snapshots | UsageKind::Templates)
+    }
+
+    /// Returns the time after which a rule lets it expire; 0 for never.
+    pub fn find_lifetime_ms(&self, expire: &Expiry) -> u64 {
+        match self.kind {
+            UsageKind::Stopped => expire.stopped_ms,
+            UsageKind::Sleeping => expire.sleeping_ms,
+            UsageKind::Snapshots => expire.snapshots_ms,
+            UsageKind::Templates => expire.templates_ms,
+            _ => 0,
+        }
+    }
+
+    /// Returns whether a use at this time has to be noted.
+    pub fn needs_use_mark(&self, expire: &Expiry, now_ms: u64) -> bool {
+        let is_old = |since_ms| now_ms.abs_diff(since_ms) >= self.find_spacing_ms(expire);
+        self.is_of_gateway() && self.since_ms.is_none_or(is_old)
+    }
+
+    pub fn is_due(&self, expire: &Expiry, now_ms: u64) -> bool {
+        let lifetime_ms = self.find_lifetime_ms(expire);
+        let least_ms = lifetime_ms.saturating_add(self.find_spacing_ms(expire));
+        lifetime_ms > 0 && (self.since_ms).is_some_and(|ms| now_ms.saturating_sub(ms) >= least_ms)
+    }
+
+    /// Returns the time after the mark in which a use leaves no mark of its own.
+    fn find_spacing_ms(&self, expire: &Expiry) -> u64 {
+        match self.find_lifetime_ms(expire) {
+            _ if !self.is_of_gateway() => 0,
+            0 => MAX_USE_SPACING_MS,
+            lifetime_ms => (lifetime_ms / MARKS_PER_LIFETIME).min(MAX_USE_SPACING_MS),
+        }
+    }
+
+    pub fn to_message(self) -> response::Rest {
+        let position = KINDS.iter().position(|kind| *kind == self.kind);
+        response::Rest {
+            kind: position.map_or(0, |n| n as u32 + 1),
+            since_ms: self.since_ms.unwrap_or(0),
+        }
+    }
+
+    pub fn from_message(message: response::Rest) -> Option<Self> {
+        Some(Self {
+            kind: *KINDS.get(message.kind.checked_sub(1)? as usize)?,
+            since_ms: Some(message.since_ms).filter(|ms| *ms > 0),
+        })
+    }
+}
+
+/// The gateway's snapshots and templates are forks that have never run.
+pub(crate) fn find_gateway_kind(sandbox: &SandboxState) -> Option<UsageKind> {
+    let has_run = sandbox.turns == 0 || sandbox.last_turn.0 > 1;
+    UsageKind::of_gateway_name(&sandbox.name).filter(|_| !has_run)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_kind_expires_only_by_its_own_time_and_never_before_an_unmarked_use() {
+        let rest = |kind| Rest {
+            kind,
+            since_ms: Some(1000),
+        };
+        let expire = Expiry {
+            snapshots_ms: 1600,
+            ..Expiry::default()
+        };
+        let due = |kind, now_ms| rest(kind).is_due(&expire, now_ms);
+        assert_eq!(
+            KINDS.map(|kind| due(kind, u64::MAX)),
+            [false, false, true, false]
+        );
+        let snapshot = rest(UsageKind::Snapshots);
+        assert!(!snapshot.needs_use_mark(&expire, 1099) && snapshot.needs_use_mark(&expire, 1100));
+        assert!(!snapshot.is_due(&expire, 1099 + 1600) && snapshot.is_due(&expire, 2700));
+        assert_eq!(Rest::from_message(snapshot.to_message()), Some(snapshot));
+    }
+}

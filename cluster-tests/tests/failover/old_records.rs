@@ -1,9 +1,8 @@
 //! Hosts that know the domain's sandboxes only from the store's changes.
 
+use tidepool_host_client::calls;
 use serde_json::{Value, json};
 use tidepool_cluster_tests::{Fleet, TestHost, wait_until};
-
-use crate::agents::send_request;
 
 /// Stores a stopped fork of `parent` with the record of a sandbox of the E2B API.
 fn add_record(host: &TestHost, name: &str, phase: &str) {
@@ -12,8 +11,8 @@ fn add_record(host: &TestHost, name: &str, phase: &str) {
         "started_ms": 0, "end_ms": 1, "auto_pause": false, "auto_resume": false,
     });
     let fork = json!({"name": name, "stopped": true, "annotation": record.to_string()});
-    let answer = send_request(host, "POST /v1/sandboxes/parent/fork", &fork.to_string());
-    assert!(answer.contains(r#""type":"done""#), "{answer}");
+    let call = calls::fork_sandbox("parent", &serde_json::from_value(fork).unwrap());
+    host.api().ask(call).unwrap();
 }
 
 fn count_sandboxes(host: &TestHost) -> Value {

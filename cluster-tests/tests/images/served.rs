@@ -1,8 +1,10 @@
 //! Images that arrive on demand without `shared-contents`, as on Linux 6.1, and the room for them.
 
+use std::io::Write;
 use std::fs;
 use std::path::PathBuf;
 
+use tidepool_cluster_tests::host::is_init;
 use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, TestHost, rootfs, run_command, wait_until};
 
@@ -11,8 +13,7 @@ use crate::agents::send_request;
 
 const DATA_BYTES: u64 = 24 << 20;
 const CHECK: &str = "cd /; sha256sum --quiet -c data.sum";
-/// It uses `touch` first, so that a test can run that program while nothing can be fetched.
-const READER: &str = "touch /started; setsid sh -c 'while [ ! -e /go ]; do sleep 0.05; done; \
+const READER: &str = ": > /go; setsid sh -c 'while [ ! -s /go ]; do sleep 0.05; done; \
     sha256sum /data > /part; mv /part /read' >/dev/null 2>&1 &";
 
 /// Returns a fleet whose second host lacks the images `one` and `two`. They differ in a few bytes.
@@ -72,6 +73,13 @@ fn wait_for_blocked_read(host: &TestHost, id: &str) {
     wait_until("a read waits", || host.processes(id).iter().any(waits));
 }
 
+/// Runs no program of the image, which could not be fetched now.
+fn start_reader(host: &TestHost, id: &str) {
+    let init = host.processes(id).into_iter().find(is_init).unwrap();
+    let mut go = fs::File::options().write(true).open(format!("/proc/{init}/root/go")).unwrap();
+    go.write_all(b"\n").unwrap();
+}
+
 fn check_reader(host: &TestHost) {
     let compare =
         "until [ -e /read ]; do sleep 0.05; done; cut -c-64 /read /data.sum | uniq | wc -l";
@@ -105,7 +113,7 @@ fn read_waits_for_the_next_daemon_and_a_sandbox_is_restored_after_the_end_of_bot
     run(fleet.host(1), READER);
     let stock = fleet.host_mut(1);
     stock.kill();
-    stock.touch_inside(&id, "/go");
+    start_reader(stock, &id);
     stock.start();
     check_reader(stock);
 
@@ -126,13 +134,13 @@ fn sandbox_that_is_frozen_within_a_read_goes_on_when_the_store_is_back() {
     let id = create(stock, "a", "one");
     run(stock, READER);
     run_command("kill", &["-STOP", &store]);
-    stock.touch_inside(&id, "/go");
+    start_reader(stock, &id);
     wait_for_blocked_read(stock, &id);
     wait_until("the lease has ended", || {
         send_request(stock, "GET /metrics", "").contains("tidepool_host_ready 0")
     });
     run_command("kill", &["-CONT", &store]);
-    run(stock, "touch /go");
+    run(stock, "echo > /go");
     check_reader(stock);
 }
 

@@ -1,8 +1,8 @@
 //! Hosts that know the domain's sandboxes only from the store's changes.
 
-use tidepool_host_client::calls;
 use serde_json::{Value, json};
 use tidepool_cluster_tests::{Fleet, TestHost, wait_until};
+use tidepool_host_client::calls;
 
 /// Stores a stopped fork of `parent` with the record of a sandbox of the E2B API.
 fn add_record(host: &TestHost, name: &str, phase: &str) {

@@ -1,7 +1,7 @@
 //! Images that arrive on demand without `shared-contents`, as on Linux 6.1, and the room for them.
 
-use std::io::Write;
 use std::fs;
+use std::io::Write;
 use std::path::PathBuf;
 
 use tidepool_cluster_tests::host::is_init;
@@ -76,7 +76,10 @@ fn wait_for_blocked_read(host: &TestHost, id: &str) {
 /// Runs no program of the image, which could not be fetched now.
 fn start_reader(host: &TestHost, id: &str) {
     let init = host.processes(id).into_iter().find(is_init).unwrap();
-    let mut go = fs::File::options().write(true).open(format!("/proc/{init}/root/go")).unwrap();
+    let mut go = fs::File::options()
+        .write(true)
+        .open(format!("/proc/{init}/root/go"))
+        .unwrap();
     go.write_all(b"\n").unwrap();
 }
 

@@ -209,8 +209,13 @@ impl Gateway {
 
     /// Lists the ids of the caller's snapshots whose id or name is `which`.
     pub(crate) async fn look_up_snapshots(&self, which: &str) -> Result<Vec<String>> {
-        repeat_while_unavailable(|| self.directory().update_index(true)).await?;
-        Ok(self.directory().index().list_snapshots(self.team(), which))
+        loop {
+            repeat_while_unavailable(|| self.directory().update_index(true)).await?;
+            // Another update may have met a gap meanwhile.
+            if let Some(ids) = self.directory().index().list_snapshots(self.team(), which) {
+                return Ok(ids);
+            }
+        }
     }
 
     /// Lists the caller's annotations that are wanted. It reads all records of the store.

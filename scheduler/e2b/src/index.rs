@@ -74,6 +74,7 @@ struct Tables {
     entries: HashMap<SandboxId, Entry>,
     by_time: BTreeSet<(u64, SandboxId)>,
     by_alias: BTreeSet<(Alias, SandboxId)>,
+    is_complete: bool,
 }
 
 #[derive(Default)]
@@ -92,6 +93,11 @@ impl RecordIndex {
 
     pub fn clear(&self) {
         *self.0.lock() = Tables::default();
+    }
+
+    /// Notes that the index has all records, until it is cleared.
+    pub fn mark_complete(&self) {
+        self.0.lock().is_complete = true;
     }
 
     fn replace(&self, id: SandboxId, new: Option<Entry>) {
@@ -116,17 +122,20 @@ impl RecordIndex {
         due.map(|(_, id)| tables.entries[id].name.clone()).collect()
     }
 
-    /// Lists the ids of a team's snapshots that have this id or name.
-    pub(crate) fn list_snapshots(&self, team: Option<&str>, which: &str) -> Vec<String> {
+    /// Lists the ids of a team's snapshots that have this id or name. Returns `None` if the index
+    /// lacks records.
+    pub(crate) fn list_snapshots(&self, team: Option<&str>, which: &str) -> Option<Vec<String>> {
         let (tables, alias) = (self.0.lock(), derive_alias(team, strip_default_tag(which)));
         let [first, last] = [0, u8::MAX].map(|byte| (alias, SandboxId([byte; 16])));
         let found = tables.by_alias.range(first..=last);
-        (found.map(|(_, id)| strip_team(&tables.entries[id].name).to_owned())).collect()
+        let ids = found.map(|(_, id)| strip_team(&tables.entries[id].name).to_owned());
+        tables.is_complete.then(|| ids.collect())
     }
 
-    pub(crate) fn list_signers(&self) -> Vec<Signer> {
-        let mut signers = Vec::new();
-        for entry in self.0.lock().entries.values() {
+    /// Also returns whether the index has all records.
+    pub(crate) fn list_signers(&self) -> (Vec<Signer>, bool) {
+        let (tables, mut signers) = (self.0.lock(), Vec::new());
+        for entry in tables.entries.values() {
             let id = strip_team(&entry.name);
             signers.extend(
                 entry
@@ -135,7 +144,7 @@ impl RecordIndex {
                     .map(|token| (id.to_owned(), token.clone())),
             );
         }
-        signers
+        (signers, tables.is_complete)
     }
 }
 
@@ -164,7 +173,7 @@ mod tests {
         assert!(index.list_due(19).is_empty());
         index.forget(SandboxId([1; 16]));
         assert!(index.list_due(20).is_empty());
-        assert_eq!(index.list_signers(), [("b".into(), String::new())]);
+        assert_eq!(index.list_signers().0, [("b".into(), String::new())]);
     }
 
     #[test]
@@ -172,10 +181,13 @@ mod tests {
         let index = RecordIndex::default();
         note(&index, 1, "lab~s", Phase::Snapshot, 0);
         note(&index, 2, "lab~r", Phase::Running, 0);
+        assert_eq!(index.list_snapshots(Some("lab"), "s"), None);
+        index.mark_complete();
         for which in ["s", "base", "base:default"] {
-            assert_eq!(index.list_snapshots(Some("lab"), which), ["s"]);
+            assert_eq!(index.list_snapshots(Some("lab"), which).unwrap(), ["s"]);
         }
-        assert!(index.list_snapshots(None, "base").is_empty());
-        assert!(index.list_snapshots(None, "lab~base").is_empty());
+        for which in ["base", "lab~base"] {
+            assert_eq!(index.list_snapshots(None, which), Some(Vec::new()));
+        }
     }
 }

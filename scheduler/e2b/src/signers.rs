@@ -1,6 +1,6 @@
 //! Finds the sandbox that has signed a URL, which itself names none. `envd/caller.rs` asks.
 //!
-//! Anybody can send a wrong signature, so all searches share one update of the index a second.
+//! Anybody can send a wrong signature, so all searches share few updates of the index.
 
 use std::time::Duration;
 
@@ -10,11 +10,14 @@ use tokio::time::Instant;
 use crate::error::{Code, Result};
 use crate::index::{Directory, Signer};
 
-const UPDATE_PAUSE: Duration = Duration::from_secs(1);
+const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
+const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+/// A pause is this many times as long as the update before it.
+const PAUSE_FACTOR: u32 = 20;
 
-/// The start of the last update of the recent records, and that of all records.
+/// The last update of the recent records, and that of all records: its start and its pause.
 #[derive(Default)]
-pub(crate) struct Signers([Mutex<Option<Instant>>; 2]);
+pub(crate) struct Signers([Mutex<Option<(Instant, Duration)>>; 2]);
 
 impl Signers {
     /// If no known sandbox fits, another gateway may just have made it, or it is an old one.
@@ -24,22 +27,28 @@ impl Signers {
         has_signed: impl Fn(&Signer) -> bool,
     ) -> Result<Option<Signer>> {
         let asked = Instant::now();
-        let search = || (directory.index().list_signers().into_iter()).find(&has_signed);
+        let search = || {
+            let (signers, is_complete) = directory.index().list_signers();
+            (signers.into_iter().find(&has_signed), is_complete)
+        };
+        let unavailable = || Code::Unavailable.because("the sandboxes cannot be listed; try again");
         for (last, needs_all) in self.0.iter().zip([false, true]) {
-            if let Some(signer) = search() {
+            if let (Some(signer), _) = search() {
                 return Ok(Some(signer));
             }
             let mut last = last.lock().await;
-            if last.is_some_and(|began| began >= asked) {
+            if last.is_some_and(|(began, _)| began >= asked) {
                 continue;
             }
-            tokio::time::sleep_until(last.map_or(asked, |began| began + UPDATE_PAUSE)).await;
+            tokio::time::sleep_until(last.map_or(asked, |(began, pause)| began + pause)).await;
             let began = Instant::now();
-            if directory.update_index(needs_all).await.is_err() {
-                return Err(Code::Unavailable.because("the sandboxes cannot be listed; try again"));
-            }
-            *last = Some(began);
+            (directory.update_index(needs_all).await).map_err(|_| unavailable())?;
+            let pause = (began.elapsed() * PAUSE_FACTOR).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
+            *last = Some((began, pause));
         }
-        Ok(search())
+        match search() {
+            (None, false) => Err(unavailable()),
+            (found, _) => Ok(found),
+        }
     }
 }

@@ -401,7 +401,7 @@ async fn replace_host(client: &Client, ui: Ui, host: &str, minutes: u64) -> Resu
 /// Names the sandboxes that wait for memory. An evacuation moves sandboxes that fit nowhere.
 async fn warn_of_waits(client: &Client, ui: Ui) {
     tokio::time::sleep(ARRIVAL_TIME).await;
-    let listed = client.ask(&calls::list_sandboxes()).await;
+    let listed = client.ask(&calls::list_living_sandboxes()).await;
     for sandbox in listed.unwrap_or_default() {
         if let Some(why) = &sandbox.stranded {
             let text = format!("{} is saved, but runs nowhere: {why}", sandbox.name);

@@ -35,7 +35,7 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(follow_events))
 }
 
-fn check_range(host: &Host, actor: &Actor, range: EventRange) -> Result<PageRequest> {
+async fn check_range(host: &Host, actor: &Actor, range: EventRange) -> Result<PageRequest> {
     let limit = range.limit.unwrap_or(DEFAULT_LIMIT);
     if !(1..=MAX_PAGE).contains(&limit) {
         let text = format!("a page has 1 to {MAX_PAGE} events");
@@ -51,20 +51,25 @@ fn check_range(host: &Host, actor: &Actor, range: EventRange) -> Result<PageRequ
             )));
         }
     }
-    // The log knows names and whole ids. The start of an id names a sandbox that this host knows.
-    let sandbox = range
-        .sandbox
-        .map(|which| qualify(actor.team(), &which))
-        .map(|which| {
-            match (
-                host.sandboxes.find(&which),
-                strip_team(&which).parse::<SandboxId>(),
-            ) {
-                (Ok(found), _) if found.record.name != which => found.id.to_string(),
-                (Err(_), Ok(id)) => id.to_string(),
-                _ => name_subject(&which),
-            }
-        });
+    // The log knows names and whole ids. The start of an id names a sandbox that still exists.
+    let which = range.sandbox.map(|which| qualify(actor.team(), &which));
+    let is_prefix = |id: &str| id.len() < 32 && id.bytes().all(|b| b.is_ascii_hexdigit());
+    if let Some(which) = which.as_ref().filter(|which| is_prefix(strip_team(which)))
+        && let Err(e) = host.sandboxes.find_or_learn(which).await
+        && e.kind == ErrorKind::Unavailable
+    {
+        return Err(e);
+    }
+    let sandbox = which.map(|which| {
+        match (
+            host.sandboxes.find(&which),
+            strip_team(&which).parse::<SandboxId>(),
+        ) {
+            (Ok(found), _) if found.record.name != which => found.id.to_string(),
+            (Err(_), Ok(id)) => id.to_string(),
+            _ => name_subject(&which),
+        }
+    });
     let label = range.label.as_deref().map(parse_label).transpose();
     Ok(PageRequest {
         label: label.map_err(HostError::invalid)?,
@@ -91,7 +96,7 @@ async fn list_events(
     actor: Actor,
     Query(range): Query<EventRange>,
 ) -> Result<Json<EventPage>> {
-    let request = check_range(&host, &actor, range)?;
+    let request = check_range(&host, &actor, range).await?;
     host.events.read_page(&request).await.map(Json)
 }
 
@@ -113,7 +118,10 @@ async fn follow_events(
         label: follow.label,
         ..EventRange::default()
     };
-    let (request, log) = (check_range(&host, &actor, range)?, host.events.clone());
+    let (request, log) = (
+        check_range(&host, &actor, range).await?,
+        host.events.clone(),
+    );
     let permit = log.streams.clone().try_acquire_owned().map_err(|_| {
         let text = format!("this host has {MAX_STREAMS} streams of events; ask another host");
         HostError::new(ErrorKind::Unavailable, text)

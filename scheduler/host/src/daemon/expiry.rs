@@ -27,6 +27,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 const STANDBY_PAUSE: Duration = Duration::from_secs(5);
 /// A pause is this many times as long as the readings before it.
 const PAUSE_FACTOR: u32 = 20;
+/// With a store before 0.7, a pause is at least this long for each record.
+const PAUSE_PER_RECORD: Duration = Duration::from_millis(2);
 /// A reading that is this much later than the last ones suggest counts as an outage.
 const STALL: Duration = Duration::from_secs(3);
 /// Sandboxes that expire at the same time. Each may take a checkpoint.
@@ -47,7 +49,8 @@ pub(super) async fn keep_expiring(host: Arc<Host>) {
                 durations = [durations[1], lease::now() - began];
                 // One slow reading must not cause a long pause.
                 let by_cost = durations[0].min(durations[1]) * PAUSE_FACTOR;
-                pause = by_cost.clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
+                let by_records = PAUSE_PER_RECORD * watcher.host.catalog.count_relisted();
+                pause = by_cost.clamp(SHORTEST_PAUSE, LONGEST_PAUSE).max(by_records);
             }
             Ok(None) => {
                 watcher.watch = ExpiryWatch::default();

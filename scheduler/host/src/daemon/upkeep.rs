@@ -42,7 +42,12 @@ pub(super) async fn keep_marking_sleepers(host: Arc<Host>) {
             continue;
         }
         for sleeper in host.catalog.list_unmarked(first, MARKS_AT_A_TIME) {
-            first = sleeper.id;
+            // The next round begins behind it, so that one failure holds up no other mark.
+            first = SandboxId(
+                u128::from_be_bytes(sleeper.id.0)
+                    .wrapping_add(1)
+                    .to_be_bytes(),
+            );
             if let Err(error) = mark_sleeper(&host, sleeper).await {
                 tracing::debug!(sandbox = %sleeper.id, %error, "cannot note a sleep");
                 tokio::time::sleep(MARK_RETRY).await;

@@ -5,7 +5,7 @@
 //! `docs/design/113-old-clusters.md`.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -49,6 +49,7 @@ pub(crate) struct Catalog {
     entries: Mutex<Entries>,
     pub(crate) gateway_records: RecordIndex,
     is_watcher: AtomicBool,
+    relisted: AtomicU32,
 }
 
 impl Catalog {
@@ -61,6 +62,11 @@ impl Catalog {
         self.is_watcher.store(is_watcher, Relaxed);
     }
 
+    /// Counts the records that each update has to list, because the store tells no changes.
+    pub(crate) fn count_relisted(&self) -> u32 {
+        self.relisted.load(Relaxed)
+    }
+
     /// Reads all changes up to now. With `needs_all`, it also reads the records that it lacks.
     pub(crate) async fn update(
         &self,
@@ -71,9 +77,11 @@ impl Catalog {
         let mut position = self.position.lock().await;
         let has_gap = match self.read_changes(store, known, &mut position).await {
             // The store is of a release that tells no changes.
-            Err(e) if e.kind == ErrorKind::Invalid => true,
-            read => read?,
+            Err(e) if e.kind == ErrorKind::Invalid => None,
+            read => Some(read?),
         };
+        let (tells_changes, has_gap) = (has_gap.is_some(), has_gap.unwrap_or(true));
+        self.relisted.store(0, Relaxed);
         if has_gap {
             position.is_complete = false;
             self.clear();
@@ -84,6 +92,9 @@ impl Catalog {
                 let page = store.client.sandboxes_after(after).await?;
                 let Some(last) = page.last() else { break };
                 after = Some(last.id);
+                if !tells_changes {
+                    self.relisted.fetch_add(page.len() as u32, Relaxed);
+                }
                 for stored in &page {
                     unseen.remove(&stored.id);
                     self.note_record(store, known, stored);
@@ -91,6 +102,7 @@ impl Catalog {
             }
             unseen.into_iter().for_each(|id| known.forget_removed(id));
             position.is_complete = true;
+            self.gateway_records.mark_complete();
         }
         Ok(())
     }

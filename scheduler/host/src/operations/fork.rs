@@ -21,6 +21,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::ready::entry::Claim;
 use crate::host::ready::order::{Order, Purpose, Source};
+use crate::operations::annotations::note_use;
 use crate::operations::checkpoint::take_newest_checkpoint;
 use crate::operations::create::{
     admit_new, admit_to_team, check_sandbox_name, join_team, register_name, register_sandbox,
@@ -72,6 +73,7 @@ pub(crate) async fn fork_sandbox(
     // The parent may run on another host and be unknown here.
     let parent = host.sandboxes.find_or_learn(which).await?;
     let team = admit_to_team(host, &request.name).await?;
+    note_use(host, parent.id, &parent.record.name).await;
     parent.wait_for_deferred_checkpoint().await;
     // `Origin` recognizes a repeated request. It omits the checkpoint, which may be newer then.
     let origin = Origin::of(&request.key, &(parent.id, &request.name))?;

@@ -2,7 +2,9 @@
 
 use tidepool_proto::api::retention::*;
 use tidepool_proto::features::Feature;
+use tidepool_proto::hosts::{Host, HostState};
 use tidepool_proto::labels::Labels;
+use tidepool_proto::needs;
 use tidepool_proto::teams::is_team_name;
 use tidepool_proto::turn::TurnRecord;
 use tidepool_proto::{CheckpointId, ErrorKind, SandboxId, TurnNo};
@@ -35,6 +37,9 @@ pub async fn set_rule(store: &Client, request: &SetRule) -> Result<RuleList> {
         let rules = "rules for sleeping sandboxes, snapshots and templates";
         require_feature(store, Feature::IdleExpiry, rules).await?;
     }
+    if request.expire.snapshots_ms > 0 || request.expire.templates_ms > 0 {
+        require_noted_uses(store).await?;
+    }
     if request.team.is_some() && !request.clear {
         require_feature(store, Feature::TeamRules, "rules for a team").await?;
     }
@@ -43,6 +48,20 @@ pub async fn set_rule(store: &Client, request: &SetRule) -> Result<RuleList> {
     }
     store.set_retention_rules(all.encode()).await?;
     list_rules(store).await
+}
+
+/// Fails while a host runs that would use snapshots and templates without noting that.
+async fn require_noted_uses(store: &Client) -> Result<()> {
+    let (need, hosts) = ([needs::WATCH.into()], store.hosts().await?);
+    let is_old = |host: &&Host| {
+        HostState::of(host.state).is_some_and(HostState::has_lease) && !host.meets(&need)
+    };
+    hosts.iter().find(is_old).map_or(Ok(()), |host| {
+        Err(invalid(format!(
+            "snapshots and templates can expire only once all hosts are upgraded, and {} is not",
+            host.name
+        )))
+    })
 }
 
 /// Nobody can name such a rule any more, and it would count against [`MAX_RULES`] for ever.

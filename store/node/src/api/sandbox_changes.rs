@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use tidepool_proto::wire::{ANSWER_BYTES, array, request, response};
-use tidepool_proto::{GroupId, HostId, SandboxId};
+use tidepool_proto::{ErrorKind, GroupId, HostId, SandboxId};
 use tidepool_store_state_machine::hosts::load_host_within;
 use tidepool_store_state_machine::{DomainScope, SandboxState, keys};
 
@@ -42,12 +42,20 @@ pub(super) async fn read_changes(
             if !seen.insert(id) {
                 continue;
             }
-            match context.skip_damaged(load_present(context, group, id), &mut 0) {
-                Some(Some(item)) => {
+            let present = match load_present(context, group, id) {
+                // A damaged record is left out, as in a list, so that it hides no other change.
+                Err(e) if e.kind() == ErrorKind::Corruption => {
+                    context.skip_damaged::<(), _>(Err(e), &mut 0);
+                    continue;
+                }
+                present => present?,
+            };
+            match present {
+                Some(item) => {
                     bytes += item.meta.len() + item.labels.len() + item.name.len() + ITEM_OVERHEAD;
                     page.items.push(item);
                 }
-                _ => removed.extend(id.0),
+                None => removed.extend(id.0),
             }
             if bytes >= ANSWER_BYTES {
                 (end, page.more) = (cursor, true);

@@ -61,7 +61,7 @@ fn each_kind_expires_only_by_its_own_option_as_the_dry_run_has_told() {
 }
 
 #[test]
-fn wake_voids_the_mark_of_a_sleep_and_a_use_of_a_snapshot_is_noted() {
+fn woken_sandbox_and_restored_snapshot_do_not_expire_and_a_fork_counts_as_a_use() {
     let rig = start_with_all_kinds();
     rig.exec("sleeper", "ls", json!({})).unwrap();
     assert_eq!(preview(&rig, json!({"sleeping_ms": 1000})), []);
@@ -72,8 +72,12 @@ fn wake_voids_the_mark_of_a_sleep_and_a_use_of_a_snapshot_is_noted() {
         rig.runtime.block_on(rest).unwrap().unwrap().since_ms
     };
     assert_eq!(read_use(), None);
-    rig.ask(calls::read_annotation(SNAPSHOT)).unwrap();
+    let fork = parse(json!({"name": "child"}));
+    rig.ask(calls::fork_sandbox(SNAPSHOT, &fork)).unwrap();
     assert!(read_use().is_some());
+    rig.ask(calls::restore_sandbox(SNAPSHOT, &Default::default()))
+        .unwrap();
+    assert_eq!(preview(&rig, json!({"snapshots_ms": 1000})), []);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Starts a staged checkpoint under a new epoch, and brings the journal up to date.
 
+use tidepool_proto::api::space::UsageKind;
 use tidepool_proto::api::*;
 use tidepool_proto::turn::{ExecResult, ExitStatus, Output, TurnRecord, Verdict};
 use tidepool_proto::turn_notes::TurnNote;
@@ -155,7 +156,9 @@ impl Restore<'_> {
         let drops_command = self
             .settle_unsaved_turn(state, target, journaled.cloned())
             .await?;
-        if goes_back || drops_command || !target.key.is_empty() {
+        // Without a further turn, the store would take a running snapshot for an unused one.
+        let is_snapshot = UsageKind::of_gateway_name(&record.name).is_some();
+        if goes_back || drops_command || is_snapshot || !target.key.is_empty() {
             self.record_restore(state, target, newest_turn).await?;
         }
         if target.plan.notes.lacks_processes.is_some() {

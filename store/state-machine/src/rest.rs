@@ -13,8 +13,8 @@ use crate::keys;
 use crate::kv::{KvRead, ReadError};
 use crate::records::SandboxState;
 
-/// The longest time after the mark of a use in which further uses leave no mark.
-const MAX_USE_SPACING_MS: u64 = 60_000;
+/// The longest time for which one use counts as lasting.
+const MAX_USE_MS: u64 = 60_000;
 /// The kinds in the order of their codes in messages, which begin with 1.
 const KINDS: [UsageKind; 4] = [
     UsageKind::Stopped,
@@ -27,7 +27,7 @@ const KINDS: [UsageKind; 4] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rest {
     pub kind: UsageKind,
-    /// The time of its stop, of its sleep, or of its last noted use.
+    /// The time of its stop or of its sleep, or the end of its last noted use.
     pub since_ms: Option<u64>,
 }
 
@@ -57,11 +57,6 @@ impl Rest {
         Ok(since_ms.map(|_| Self { kind, since_ms }))
     }
 
-    /// Returns whether its time counts from its last use.
-    pub fn is_of_gateway(&self) -> bool {
-        matches!(self.kind, UsageKind::Snapshots | UsageKind::Templates)
-    }
-
     /// Returns the time after which a rule lets it expire; 0 for never.
     pub fn find_lifetime_ms(&self, expire: &Expiry) -> u64 {
         match self.kind {
@@ -73,25 +68,20 @@ impl Rest {
         }
     }
 
-    /// Returns whether a use at this time has to be noted.
-    pub fn needs_use_mark(&self, expire: &Expiry, now_ms: u64) -> bool {
-        let is_old = |since_ms| now_ms.abs_diff(since_ms) >= self.find_spacing_ms(expire);
-        self.is_of_gateway() && self.since_ms.is_none_or(is_old)
+    /// Returns for how long a use at this time counts as lasting, or `None` if it needs no note.
+    /// The note holds that time, so that a later and shorter rule knows of the uses without a note.
+    pub fn plan_use(&self, expire: &Expiry, now_ms: u64) -> Option<u64> {
+        let is_of_gateway = matches!(self.kind, UsageKind::Snapshots | UsageKind::Templates);
+        let lasts_ms = match self.find_lifetime_ms(expire) {
+            0 => MAX_USE_MS,
+            lifetime_ms => (lifetime_ms / MARKS_PER_LIFETIME).min(MAX_USE_MS),
+        };
+        (is_of_gateway && self.since_ms.is_none_or(|end_ms| end_ms < now_ms)).then_some(lasts_ms)
     }
 
     pub fn is_due(&self, expire: &Expiry, now_ms: u64) -> bool {
-        let lifetime_ms = self.find_lifetime_ms(expire);
-        let least_ms = lifetime_ms.saturating_add(self.find_spacing_ms(expire));
-        lifetime_ms > 0 && (self.since_ms).is_some_and(|ms| now_ms.saturating_sub(ms) >= least_ms)
-    }
-
-    /// Returns the time after the mark in which a use leaves no mark of its own.
-    fn find_spacing_ms(&self, expire: &Expiry) -> u64 {
-        match self.find_lifetime_ms(expire) {
-            _ if !self.is_of_gateway() => 0,
-            0 => MAX_USE_SPACING_MS,
-            lifetime_ms => (lifetime_ms / MARKS_PER_LIFETIME).min(MAX_USE_SPACING_MS),
-        }
+        let age_ms = self.since_ms.map_or(0, |ms| now_ms.saturating_sub(ms));
+        (1..=age_ms).contains(&self.find_lifetime_ms(expire))
     }
 
     pub fn to_message(self) -> response::Rest {
@@ -136,8 +126,13 @@ mod tests {
             [false, false, true, false]
         );
         let snapshot = rest(UsageKind::Snapshots);
-        assert!(!snapshot.needs_use_mark(&expire, 1099) && snapshot.needs_use_mark(&expire, 1100));
-        assert!(!snapshot.is_due(&expire, 1099 + 1600) && snapshot.is_due(&expire, 2700));
+        assert!(!snapshot.is_due(&expire, 2599) && snapshot.is_due(&expire, 2600));
+        assert_eq!(snapshot.plan_use(&expire, 1000), None);
+        assert_eq!(snapshot.plan_use(&expire, 1001), Some(100));
+        assert_eq!(
+            snapshot.plan_use(&Expiry::default(), 1001),
+            Some(MAX_USE_MS)
+        );
         assert_eq!(Rest::from_message(snapshot.to_message()), Some(snapshot));
     }
 }

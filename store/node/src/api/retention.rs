@@ -182,18 +182,21 @@ pub(super) async fn note_use(
 ) -> OperationResult {
     let id = parse_sandbox_id(&r.id)?;
     let group = context.shard_map.of_sandbox(&id);
-    let needs_mark = move |context: &NodeContext| {
+    let plan = move |context: &NodeContext| {
         let Some((sandbox, rest)) = load_rest(context, &scope, id)? else {
-            return Ok(false);
+            return Ok(None);
         };
         let rules = load_local_rules(context)?;
         let expire = find_expiry(&context.state_of(group), &rules, id, &sandbox)?;
-        Ok(rest.needs_use_mark(&expire, now_ms()))
+        Ok(rest.plan_use(&expire, now_ms()))
     };
     if context.features.is_agreed(Feature::IdleExpiry)
-        && context.read_group(group, needs_mark).await?
+        && let Some(lasts_ms) = context.read_group(group, plan).await?
     {
-        let mark = op::Op::MarkUse(op::MarkTurn { sandbox: r.id });
+        let mark = op::Op::MarkUse(op::MarkUse {
+            sandbox: r.id,
+            lasts_ms,
+        });
         context.propose_deleting(group, mark).await?;
     }
     Ok(DONE)

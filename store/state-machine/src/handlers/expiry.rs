@@ -146,14 +146,15 @@ pub(crate) fn mark_asleep(
     })
 }
 
-pub(crate) fn mark_use(state: &dyn KvRead, c: &op::MarkTurn, now_ms: u64) -> HandlerResult {
+pub(crate) fn mark_use(state: &dyn KvRead, c: &op::MarkUse, now_ms: u64) -> HandlerResult {
     let id = parse_sandbox_id(&c.sandbox)?;
     if find_gateway_kind(&load_existing(state, &id)?).is_none() {
         return accept_unchanged(Reply::Done);
     }
     update_ages(state, keys::idle_ages(&id), |ages| {
+        let last_ms = ages.marks.last().map_or(0, |mark| mark.at_ms);
         *ages = Ages::default();
-        ages.add_mark(0, now_ms);
+        ages.add_mark(0, last_ms.max(now_ms.saturating_add(c.lasts_ms)));
     })
 }
 

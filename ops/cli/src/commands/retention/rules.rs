@@ -188,7 +188,7 @@ fn describe_preview(preview: &RulePreview) -> String {
         flexible("NAMES"),
     ];
     let rows = table(&columns, preview.expiring.iter().map(row).collect());
-    format!("{}\n{checkpoints}", rows.trim_end())
+    format!("{}\napart from these, {checkpoints}", rows.trim_end())
 }
 
 /// Names the options of each rule whose scope has another rule now.

@@ -74,7 +74,8 @@ fn woken_sandbox_and_restored_snapshot_do_not_expire_and_a_fork_counts_as_a_use(
     assert_eq!(read_use(), None);
     let fork = parse(json!({"name": "child"}));
     rig.ask(calls::fork_sandbox(SNAPSHOT, &fork)).unwrap();
-    assert!(read_use().is_some());
+    // Further uses leave no note for a while, so a short rule must not count from this moment.
+    assert!(read_use() > Some(tidepool_basics::clock::now_ms()));
     rig.ask(calls::restore_sandbox(SNAPSHOT, &Default::default()))
         .unwrap();
     assert_eq!(preview(&rig, json!({"snapshots_ms": 1000})), []);

@@ -140,7 +140,10 @@ impl Expirer {
                     }
                     Step::MarkUse => {
                         let sandbox = Bytes::copy_from_slice(&id.0);
-                        let mark = op::Op::MarkUse(op::MarkTurn { sandbox });
+                        let mark = op::Op::MarkUse(op::MarkUse {
+                            sandbox,
+                            lasts_ms: 0,
+                        });
                         skip_outdated(context.propose_deleting(group, mark).await)?;
                     }
                     Step::ExpireSandbox { edits, rest } => {
@@ -201,7 +204,7 @@ impl Expirer {
         };
         let domain = SandboxState::decode(&row)?.domain;
         if let Reply::Removed { name } = self.context.propose_deleting(group, expire).await? {
-            tracing::info!(sandbox = name, "a {kind} has expired");
+            tracing::info!(sandbox = name, "the {kind} has expired");
             let message = format!("a retention rule removed the {kind} {name}");
             let event = NewEvent::new("sandbox.expired", message).about(&name, sandbox);
             self.context.log_event(&domain, event);

@@ -1,5 +1,5 @@
 //! Pauses or kills the sandboxes whose time is over. `start_gateway` starts the loop on each host,
-//! and one host wins each record. See `docs/design/113-old-clusters.md`.
+//! and one host wins each record. See `docs/design/114-old-clusters.md`.
 
 use std::collections::HashMap;
 use std::sync::Arc;

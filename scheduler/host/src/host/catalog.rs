@@ -2,7 +2,7 @@
 //! sleeping ones, and those of the E2B gateway. `daemon/expiry.rs` and the gateway read it.
 //!
 //! It follows the store's changes, and lists all records only once after each gap in them. See
-//! `docs/design/113-old-clusters.md`.
+//! `docs/design/114-old-clusters.md`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};

@@ -1,5 +1,5 @@
 //! The sandboxes that have changed lately, in memory. The driver's writes feed the lists, and
-//! `api/sandbox_changes.rs` reads them. See `docs/design/113-old-clusters.md`.
+//! `api/sandbox_changes.rs` reads them. See `docs/design/114-old-clusters.md`.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

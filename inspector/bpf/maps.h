@@ -7,7 +7,7 @@
 // The registered sandboxes: an open hash table by the inode of the pid namespace, filled by the
 // loader. It lies in an array, whose look-up is a few instructions without a call. A sandbox is in
 // one of PROBES consecutive cells, starting at its hash.
-#define CELLS 8192 // mirrored in sandbox_table.rs
+#define CELLS 16384 // mirrored in sandbox_table.rs
 #define PROBES 4
 
 struct {

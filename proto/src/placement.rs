@@ -101,3 +101,20 @@ pub fn choose_evictions(
     }
     chosen
 }
+
+/// The fewest starts that a host runs at a time. Much of a start is waiting.
+const MIN_START_SLOTS: u32 = 4;
+const MAX_START_SLOTS: u32 = 128;
+
+/// Returns the forks or restores that a host with so many CPUs runs at a time. A start keeps about
+/// one CPU busy, and a quarter of the CPUs stays with the running sandboxes.
+pub fn choose_start_slots(cpus: u32) -> u32 {
+    (cpus - cpus / 4).clamp(MIN_START_SLOTS, MAX_START_SLOTS)
+}
+
+impl HostLoad {
+    /// Returns the starts that its host runs at a time, whatever the release of that host.
+    pub fn count_start_slots(&self) -> u32 {
+        self.start_slots.clamp(MIN_START_SLOTS, MAX_START_SLOTS)
+    }
+}

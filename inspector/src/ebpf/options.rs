@@ -15,7 +15,7 @@ pub struct InspectorOptions {
     /// empties the kernel's logs, at a reading or by `Inspector::drain_logs`. The log has room for
     /// twice as many entries of 32 bytes, so that other sandboxes keep room.
     pub max_dirty_inodes: u32,
-    /// Sandboxes registered at the same time, at most 2048.
+    /// Sandboxes registered at the same time, at most 4096.
     pub max_sandboxes: u32,
     /// Kernel memory for the process events of all sandboxes between two drains, rounded up to a
     /// power of two. One event takes 192 bytes.

@@ -15,7 +15,7 @@ use super::mapped_array::{MappedArray, SharedWithKernel};
 use super::records::Counters;
 
 /// `CELLS` of `bpf/maps.h`.
-const CELLS: u32 = 8192;
+const CELLS: u32 = 16384;
 /// `PROBES` of `bpf/maps.h`: a sandbox is in one of this many cells, starting at its hash.
 const CELLS_PROBED: u32 = 4;
 /// `SEEN` of `bpf/records.h`.

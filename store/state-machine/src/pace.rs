@@ -24,13 +24,18 @@ pub(crate) struct Pace {
     last_step: Duration,
 }
 
-/// Returns whether a host may be given another restore. It runs four at a time, and the rest keep
-/// it from idling until the next assignment. A host without reports queues any number.
+/// Returns the restores that a calm host is given at a time. A third of them wait there, and keep
+/// it from idling until the next assignment.
+fn count_calm_slots(candidate: &Candidate<'_>) -> u32 {
+    candidate.load.count_start_slots() * 3 / 2
+}
+
+/// Returns whether a host may be given another restore. A host without reports queues any number.
 pub(crate) fn has_free_slot(candidate: &Candidate<'_>) -> bool {
     let slots = match (candidate.load.is_late, candidate.load.is_busy) {
         (true, _) => 1,
-        (false, true) => 3,
-        (false, false) => 6,
+        (false, true) => count_calm_slots(candidate) / 2,
+        (false, false) => count_calm_slots(candidate),
     };
     !candidate.is_measured || candidate.load.starts < slots
 }
@@ -76,7 +81,7 @@ impl Pace {
             self.window * 2
         };
         // A wider window than the hosts can fill would take too long to narrow.
-        let widest = FIRST_WINDOW.max(6 * candidates.len() as u32);
+        let widest = FIRST_WINDOW.max(candidates.iter().map(count_calm_slots).sum());
         self.window = self.window.clamp(MIN_WINDOW, widest);
         self.window
     }

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tidepool_basics::tasks;
 use tidepool_host_client::calls;
 use tidepool_proto::api::{FailedFork, ForkMany, ForkRequest, Forks, MAX_FORKS, RestoreInfo};
+use tidepool_proto::placement::HostLoad;
 use tidepool_proto::{CheckpointId, ErrorKind};
 
 use crate::cluster::search::{Search, ask_chosen};
@@ -20,9 +21,8 @@ use crate::operations::create::check_sandbox_name;
 use crate::operations::fork::{Company, fork_sandbox};
 use crate::progress::Reporter;
 use crate::sandbox::Sandbox;
+use crate::state::limits::count_start_slots;
 
-/// The forks of a request that one host makes at a time. Much of a fork is waiting.
-const FORKS_AT_ONCE: usize = 4;
 /// Tells another host that a fork is one of many in a request.
 pub(crate) const BATCH: HeaderName = HeaderName::from_static("tidepool-batch");
 
@@ -78,7 +78,7 @@ pub(crate) async fn fork_many(
         None => take_newest_checkpoint(&host, &parent, &report).await?,
     };
     let others = list_other_hosts(&host, &parent.record.needs).await?;
-    let others = others.into_iter().map(Some);
+    let others = others.into_iter().map(|(addr, slots)| (Some(addr), slots));
     let todo = (1..=request.count).map(|number| build_request(&request, checkpoint, number));
     let batch = Arc::new(ForkBatch {
         host,
@@ -91,8 +91,8 @@ pub(crate) async fn fork_many(
         failed: Mutex::default(),
         last_refusal: Mutex::default(),
     });
-    let hosts = Vec::from_iter(std::iter::once(None).chain(others));
-    let makers = hosts.repeat(FORKS_AT_ONCE).into_iter().map(|addr| {
+    let hosts = Vec::from_iter(std::iter::once((None, count_start_slots())).chain(others));
+    let makers = order_slots(&hosts).into_iter().map(|addr| {
         let batch = batch.clone();
         tasks::spawn(async move { batch.make_forks(addr).await })
     });
@@ -102,11 +102,19 @@ pub(crate) async fn fork_many(
     // A failing host may have put a fork back after the other hosts finished.
     batch.make_forks(None).await;
     if batch.host.start_trials.is_failing() {
-        for addr in hosts.into_iter().flatten() {
+        for addr in hosts.into_iter().filter_map(|(addr, _)| addr) {
             batch.make_forks(Some(addr)).await;
         }
     }
     Ok(batch.take_results())
+}
+
+/// Lists each host once for each of its slots. All hosts come before any comes again, so that a few
+/// forks spread too.
+fn order_slots<T: Copy>(hosts: &[(T, usize)]) -> Vec<T> {
+    let most = hosts.iter().map(|(_, slots)| *slots).max().unwrap_or(0);
+    let rounds = (0..most).flat_map(|round| hosts.iter().filter(move |(_, slots)| round < *slots));
+    rounds.map(|(host, _)| *host).collect()
 }
 
 fn check_request(request: &ForkMany) -> Result<()> {
@@ -146,8 +154,9 @@ fn build_request(many: &ForkMany, checkpoint: CheckpointId, number: u32) -> Fork
     }
 }
 
-/// Lists the addresses of the other hosts that take new sandboxes with these needs.
-async fn list_other_hosts(host: &Host, needs: &[String]) -> Result<Vec<SocketAddr>> {
+/// Lists the addresses of the other hosts that take new sandboxes with these needs, each with the
+/// number of its slots.
+async fn list_other_hosts(host: &Host, needs: &[String]) -> Result<Vec<(SocketAddr, usize)>> {
     let Some(membership) = &host.membership else {
         return Ok(Vec::new());
     };
@@ -159,7 +168,13 @@ async fn list_other_hosts(host: &Host, needs: &[String]) -> Result<Vec<SocketAdd
             && other.meets(needs)
             && !is_failing
     });
-    Ok(others.filter_map(|other| other.addr.parse().ok()).collect())
+    let silent = HostLoad::default();
+    let described = others.filter_map(|other| {
+        let load = list.loads.iter().find(|load| load.host == other.id);
+        let slots = load.unwrap_or(&silent).count_start_slots();
+        Some((other.addr.parse().ok()?, slots as usize))
+    });
+    Ok(described.collect())
 }
 
 /// The pending forks of one request, and the results so far.
@@ -230,5 +245,24 @@ impl ForkBatch {
             reason: self.last_refusal.lock().clone(),
         }));
         Forks { made, failed }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidepool_proto::placement::choose_start_slots;
+
+    use super::*;
+
+    #[test]
+    fn hosts_take_turns_and_a_large_one_makes_more_forks_at_a_time() {
+        assert_eq!(
+            order_slots(&[('a', 1), ('b', 3), ('c', 2)]),
+            ['a', 'b', 'c', 'b', 'c', 'b']
+        );
+        assert_eq!(
+            [1, 2, 8, 64, 1024].map(choose_start_slots),
+            [4, 4, 6, 48, 128]
+        );
     }
 }

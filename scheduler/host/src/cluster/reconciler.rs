@@ -15,9 +15,7 @@ use crate::cluster::arrival::start_assigned;
 use crate::cluster::departure::Departure;
 use crate::host::Host;
 use crate::membership::Membership;
-
-/// Assigned sandboxes that start at the same time. More would only slow each other down.
-const MAX_STARTS: usize = 4;
+use crate::state::limits::count_start_slots;
 
 /// The next step that an assignment asks of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +49,7 @@ impl Reconciler {
             host,
             membership,
             has_begun: AtomicBool::new(false),
-            starts: Arc::new(Semaphore::new(MAX_STARTS)),
+            starts: Arc::new(Semaphore::new(count_start_slots())),
         })
     }
 

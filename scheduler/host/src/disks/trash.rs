@@ -1,7 +1,7 @@
 //! Deleting directories in the background. The directories of ended sandboxes and unfinished images
 //! go here.
 //!
-//! A directory is moved into the trash at once and deleted later, one at a time. So a removal
+//! A directory is moved into the trash at once and deleted later, on a few threads. So a removal
 //! answers soon, and its space comes back only later. A new daemon continues what an earlier one
 //! left.
 
@@ -9,20 +9,37 @@ use std::fs;
 use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::fs::statvfs;
 use tokio::sync::watch;
 
 use crate::disks::sandbox_disk::Disk;
 use crate::error::{Context, HostError, Result};
+use crate::state::limits::count_start_slots;
 
 /// The time between two looks at the free space during a long deletion.
 const SPACE_POLL: Duration = Duration::from_millis(500);
 
+/// A deletion takes less time than a start, so one thread serves so many starts at a time.
+const SLOTS_PER_THREAD: usize = 4;
+
 /// Open roots of file systems. Closing them does the slow part of their unmounts.
 pub(crate) type HeldMounts = Vec<OwnedFd>;
+
+fn delete_directory(path: &Path, mounts: HeldMounts) {
+    drop(mounts);
+    // Not every directory has a disk.
+    let _ = Disk::new(path).free_space();
+    if let Err(e) = remove_tree(path) {
+        tracing::warn!(
+            path = %path.display(), error = %e,
+            "cannot delete removed files, the next start tries again"
+        );
+    }
+}
 
 /// Deletes directories of one file system in the background.
 pub struct Trash {
@@ -38,24 +55,20 @@ impl Trash {
         fs::create_dir_all(&dir).context(format!("making {}", dir.display()))?;
         let (deletions, paths) = mpsc::channel::<(PathBuf, HeldMounts)>();
         let waiting = watch::Sender::new(0);
-        let done = waiting.clone();
-        // Use a thread: tokio would wait for a blocking task when the daemon stops.
-        let thread = std::thread::Builder::new().name("tidepool-trash".into());
-        let thread = thread.spawn(move || {
-            for (path, mounts) in paths {
-                drop(mounts);
-                // Not every directory has a disk.
-                let _ = Disk::new(&path).free_space();
-                if let Err(e) = remove_tree(&path) {
-                    tracing::warn!(
-                        path = %path.display(), error = %e,
-                        "cannot delete removed files, the next start tries again"
-                    );
+        let paths = Arc::new(Mutex::new(paths));
+        for _ in 0..count_start_slots().div_ceil(SLOTS_PER_THREAD) {
+            let (paths, done) = (paths.clone(), waiting.clone());
+            // Use a thread: tokio would wait for a blocking task when the daemon stops.
+            let thread = std::thread::Builder::new().name("tidepool-trash".into());
+            let thread = thread.spawn(move || {
+                let receive = || paths.lock().recv().ok();
+                for (path, mounts) in std::iter::from_fn(receive) {
+                    delete_directory(&path, mounts);
+                    done.send_modify(|waiting| *waiting -= 1);
                 }
-                done.send_modify(|waiting| *waiting -= 1);
-            }
-        });
-        thread.context("starting the thread that deletes files")?;
+            });
+            thread.context("starting a thread that deletes files")?;
+        }
         let trash = Self {
             dir,
             deletions,
@@ -97,7 +110,7 @@ impl Trash {
 
     fn delete_later(&self, path: PathBuf, mounts: HeldMounts) {
         self.waiting.send_modify(|waiting| *waiting += 1);
-        // Cannot fail: the thread runs until this sender is dropped.
+        // Cannot fail: the threads run until this sender is dropped.
         let _ = self.deletions.send((path, mounts));
     }
 

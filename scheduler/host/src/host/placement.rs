@@ -18,6 +18,7 @@ use crate::error::Result;
 use crate::host::Host;
 use crate::membership::Membership;
 use crate::sandbox::Sandbox;
+use crate::state::limits::count_start_slots;
 
 /// After this time, a request does without the store's advice. It outlasts an election, during
 /// which no sandbox could start anyway.
@@ -53,6 +54,7 @@ impl Host {
             xsave_bytes: self.find_xsave_bytes().unwrap_or(0),
             isolation: self.config.isolation.name().into(),
             is_failing: self.start_trials.is_failing(),
+            start_slots: count_start_slots() as u32,
             ..load
         }
     }

@@ -26,13 +26,12 @@ use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::state::boot::{is_older_than_boot, read_boot_id};
 use crate::state::comebacks::Comeback;
+use crate::state::limits::count_start_slots;
 
 /// How long the shutdown waits for an agent to finish reading a response.
 const RESPONSE_TIME: Duration = Duration::from_secs(5);
 /// How long it waits for the last checkpoint of a sandbox.
 const COMMIT_TIME: Duration = Duration::from_secs(240);
-/// Sandboxes that start at the same time. More would only slow each other down.
-const MAX_STARTS: usize = 4;
 
 /// Commits the state of every sandbox and ends it, because the machine shuts down.
 pub(crate) async fn end_all_sandboxes(host: &Host) {
@@ -116,7 +115,7 @@ fn save_comeback(host: &Host, id: SandboxId, comeback: Comeback) -> Result<()> {
 
 /// Restores the noted sandboxes in the background. Commands for them wait from now on.
 pub(crate) async fn bring_back_sandboxes(host: &Arc<Host>) {
-    let starts = Arc::new(Semaphore::new(MAX_STARTS));
+    let starts = Arc::new(Semaphore::new(count_start_slots()));
     for sandbox in host.sandboxes.list() {
         let (host, starts) = (host.clone(), starts.clone());
         let (is_locked, locked) = oneshot::channel::<()>();

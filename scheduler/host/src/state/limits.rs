@@ -4,8 +4,10 @@
 //! Each limit is a fraction of the machine's resources, unless an option sets it.
 
 use std::path::Path;
+use std::sync::LazyLock;
 
 use rustix::fs::statvfs;
+use tidepool_proto::placement::choose_start_slots;
 use tidepool_runtime::{SandboxSpec, TotalLimits};
 
 use crate::config::LimitOptions;
@@ -137,6 +139,16 @@ impl Limits {
             ..spec
         }
     }
+}
+
+/// Returns the forks, restores or removals that this host runs at a time. More would only slow each
+/// other down.
+pub(crate) fn count_start_slots() -> usize {
+    static SLOTS: LazyLock<u32> = LazyLock::new(|| {
+        let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
+        choose_start_slots(u32::try_from(cpus).unwrap_or(u32::MAX))
+    });
+    *SLOTS as usize
 }
 
 #[cfg(test)]

@@ -15,22 +15,24 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use tokio::sync::{Mutex, MutexGuard};
+use std::sync::LazyLock;
+use tidepool_basics::keyed_locks::KeyedLocks;
+use tokio::sync::OwnedMutexGuard;
 
 /// The length of the two magic numbers before an image's only message.
 const MAGIC_LEN: usize = 8;
 
-/// Held while images have another owner, since other restores may share them.
-static LENDING: Mutex<()> = Mutex::const_new(());
+/// Held, by directory, while images have another owner, since other restores may share them.
+static LENDING: LazyLock<KeyedLocks> = LazyLock::new(KeyedLocks::default);
 
 /// Images that are mounted on the stage of a sandbox. Dropping this unmounts them.
 pub(crate) struct MappedImages {
     dir: PathBuf,
     images: PathBuf,
     /// The source of the mount, if its files belong to root inside until the restore ends.
-    lent: Option<(PathBuf, MutexGuard<'static, ()>)>,
+    lent: Option<(PathBuf, OwnedMutexGuard<()>)>,
 }
 
 impl MappedImages {
@@ -56,7 +58,10 @@ impl MappedImages {
         if let Err(e) = copy.map_ids(user_namespace::create(record.ids)?.as_fd()) {
             // A tmpfs maps ids only from Linux 6.3 on.
             tracing::debug!(error = %e, "changing the owner of process images");
-            this.lent = Some((images.to_owned(), LENDING.blocking_lock()));
+            let dir = fs::metadata(images);
+            let dir = dir.context(|| format!("cannot read {}", images.display()))?;
+            let lock = LENDING.share(&format!("{} {}", dir.dev(), dir.ino()));
+            this.lent = Some((images.to_owned(), lock.blocking_lock_owned()));
             give_images_to(images, record.ids.root_id())?;
         }
         copy.attach(&this.images)?;

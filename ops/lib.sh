@@ -238,3 +238,14 @@ apt_get() {
     "${get[@]}" update >&2 || die "the package lists cannot be fetched: check this machine's apt sources and network"
     "${get[@]}" "$@"
 }
+
+# Keeps the directories of this machine out of the programs' panic messages.
+remap_source_paths() {
+    local sources
+    cargo fetch --locked --quiet
+    RUSTFLAGS="${RUSTFLAGS:-} --remap-path-prefix=$CARGO_TARGET_DIR=target"
+    for sources in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*; do
+        RUSTFLAGS+=" --remap-path-prefix=$sources=crates"
+    done
+    export RUSTFLAGS
+}

@@ -28,6 +28,7 @@ struct xarray {
 };
 
 struct xa_node {
+	unsigned char shift;
 	void *slots[64];
 };
 

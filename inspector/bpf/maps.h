@@ -46,7 +46,7 @@ struct {
 	__uint(max_entries, 4194304); // set at load
 } EVENTS SEC(".maps");
 
-// The slot whose tasks the iterators report.
+// The slot whose tasks `iter_tasks` reports.
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
 	__uint(max_entries, 1);
@@ -54,13 +54,14 @@ struct {
 	__type(value, u32);
 } WANTED SEC(".maps");
 
-// The state of `iter_members`. The loader makes one reading at a time.
+// The state of `iter_members` for each slot. The loader makes one reading of a slot at a time.
 struct {
-	__uint(type, BPF_MAP_TYPE_ARRAY);
-	__uint(max_entries, 1);
+	__uint(type, BPF_MAP_TYPE_HASH);
+	__uint(map_flags, BPF_F_NO_PREALLOC);
+	__uint(max_entries, 4096); // set at load
 	__type(key, u32);
 	__type(value, struct walk);
-} WALK SEC(".maps");
+} WALKS SEC(".maps");
 
 // The current thaw watch of each slot.
 struct {

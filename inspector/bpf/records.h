@@ -101,7 +101,7 @@ struct task_record {
 	u64 pcount;
 	char comm[16];
 	// The registers with which it will return to user mode.
-	u64 known; // 1 if they were read: only by `iter_tasks`, in 64-bit code on x86-64
+	u64 known; // 1 if they were read: only in 64-bit code on x86-64
 	u64 orig_ax;
 	u64 ax;
 	u64 ip;
@@ -113,24 +113,39 @@ struct task_record {
 };
 _Static_assert(sizeof(struct task_record) == 160, "mirrored in records.rs");
 
-// Most tasks that `iter_members` reports: they fit into the kernel's buffer for one answer, 32 KiB.
-#define MEMBERS 192 // mirrored in records.rs
+// Most tasks in one page of `iter_members`: they fit into the kernel's buffer for an answer, 32 KiB.
+#define MEMBERS 192 // mirrored in members.rs
 
 // Levels of the kernel's table of process numbers. With 64 entries a node they hold 2^24 numbers,
 // more than exist.
 #define LEVELS 4
 #define SLOTS 64
 
-// The position of a walk through that table.
+// The end of a page of `iter_members`.
+struct page_end {
+	u32 slot;
+	u32 next; // the process number with which the next page begins, or 0
+};
+
+// The position of a walk through that table. It lies in a map, because the verifier of Linux 6.1
+// takes the variables of a loop for constants if they lie on the stack.
 struct walk {
-	u64 slots[LEVELS][SLOTS]; // of the current node at each level
-	u32 at[LEVELS];           // index of the next slot
+	u32 from; // the lowest process number of this page; only the loader writes it
 	u32 depth;
 	u32 level; // of the pid namespace
 	u32 count; // tasks found
-	u32 done;  // 1 if the walk reached the end
-	struct task_record found[MEMBERS];
+	u32 done;  // 1 if the walk reached the end of its page
+	u32 busy;
+	struct page_end end;
+	u64 own_stack; // of the linked task
+	u64 own_regs;
+	u32 at[LEVELS];           // index of the next slot
+	u32 base[LEVELS];         // the process number of the first slot
+	u32 shift[LEVELS];        // a slot stands for 2^shift numbers
+	u64 slots[LEVELS][SLOTS]; // of the current node at each level
+	struct task_record record;
 };
+_Static_assert(sizeof(struct walk) == 2304, "mirrored in members.rs");
 
 // The thaw watch of a sandbox.
 struct watch {

@@ -35,7 +35,7 @@ _Static_assert(sizeof(struct touch_watch) == 8 * (6 + STREAMS), "mirrored in tou
 // By the inode of the pid namespace.
 struct {
 	__uint(type, BPF_MAP_TYPE_HASH);
-	__uint(max_entries, 2048);
+	__uint(max_entries, 4096); // as many as sandboxes
 	__type(key, u32);
 	__type(value, struct touch_watch);
 } WATCHES SEC(".maps");

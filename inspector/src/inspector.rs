@@ -15,7 +15,7 @@ use crate::effects::{Effects, Mark, SandboxSlot, Target};
 use crate::error::InspectorError;
 use crate::files::mappings::{SharedMapping, shared_writable_mappings};
 use crate::processes::tasks::TaskTable;
-use crate::registry::{Activity, Registry, lock};
+use crate::registry::{Activity, Registry, lock, read_tasks};
 use crate::thaw_watch::ThawWatch;
 
 /// Observes the registered sandboxes of a host.
@@ -137,7 +137,7 @@ impl Inspector {
     /// # Errors
     /// [`InspectorError::UnknownSlot`], or a failed call into the kernel.
     pub fn tasks(&self, slot: SandboxSlot) -> Result<TaskTable, InspectorError> {
-        self.lock().read_tasks(slot)
+        read_tasks(&self.registry, slot)
     }
 
     /// Names the first process of a sandbox. Then not even the first call of [`Self::tasks`] has to
@@ -192,7 +192,8 @@ impl Inspector {
         mark: &Mark,
         tasks: &TaskTable,
     ) -> Result<Activity, InspectorError> {
-        self.lock().activity_since(slot, mark, tasks)
+        let now = self.tasks(slot)?;
+        self.lock().activity_since(slot, mark, tasks, now)
     }
 
     /// Begins to watch the threads of a frozen sandbox, to learn whether anything runs after its

@@ -7,14 +7,15 @@
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::ebpf::host_writes::UpperRoot;
 use crate::ebpf::log_reader::LogReader;
 use crate::ebpf::options::InspectorOptions;
 use crate::ebpf::probe_set::ProbeSet;
-use crate::ebpf::probes::{LoadedProbes, MemberIterator};
-use crate::ebpf::records::Counters;
+use crate::ebpf::members::MemberReader;
+use crate::ebpf::probes::LoadedProbes;
+use crate::ebpf::records::{Counters, TaskRecord};
 use crate::ebpf::sandbox_table::{CellIndex, MAX_SANDBOXES};
 use crate::effects::{Effects, Mark, SandboxSlot, Target};
 use crate::environment::ipc::IpcLists;
@@ -37,8 +38,6 @@ pub(crate) struct Registry {
     ignore_host_writes: bool,
     own_pid_ns: Option<u64>,
     next_slot: u32,
-    /// How often a sandbox's tasks were read without a walk over all tasks of the host.
-    fast_task_readings: u64,
     /// By slot.
     sandboxes: HashMap<u32, RegisteredSandbox>,
 }
@@ -52,9 +51,8 @@ struct RegisteredSandbox {
     upper_dev: u64,
     /// Why the probes do not see this file system, if so.
     unsupported: Option<String>,
-    /// Reads its tasks fast. None before any of them is known, with too many tasks, or if the
-    /// kernel lacks this iterator.
-    members: Option<MemberIterator>,
+    /// Reads its tasks fast. None if the kernel lacks this iterator.
+    members: Option<Arc<MemberReader>>,
     /// Its System V objects. None before the first reading.
     ipc: Option<IpcLists>,
     memory_writes: MemoryWrites,
@@ -120,7 +118,6 @@ impl Registry {
             ignore_host_writes: options.ignore_outside,
             own_pid_ns: pid_ns_inode(std::process::id()).ok(),
             next_slot: 1,
-            fast_task_readings: 0,
             sandboxes: HashMap::new(),
         })
     }
@@ -130,7 +127,8 @@ impl Registry {
     }
 
     pub(crate) fn fast_task_readings(&self) -> u64 {
-        self.fast_task_readings
+        let members = self.probes.as_ref().and_then(|p| p.members.as_ref());
+        members.map_or(0, |members| members.count_readings())
     }
 
     pub(crate) fn count_sandboxes(&self) -> usize {
@@ -182,13 +180,14 @@ impl Registry {
         };
         self.logs
             .add(slot, cell, start.interval, &at_claim.unwrap_or_default());
+        let members = self.probes.as_ref().and_then(|p| p.members.clone());
         let sandbox = RegisteredSandbox {
             pid_ns,
             cell,
             upper,
             upper_dev: upper_dir.dev(),
             unsupported,
-            members: None,
+            members: members.map(|members| Arc::new(MemberReader::new(members, slot))),
             ipc: None,
             memory_writes: MemoryWrites::default(),
             last: start,
@@ -362,42 +361,45 @@ impl Registry {
     }
 
     pub(crate) fn note_init(&mut self, slot: SandboxSlot, init: u32) {
-        if let (Some(probes), Some(sandbox)) = (&self.probes, self.sandboxes.get_mut(&slot.0)) {
-            sandbox.members = probes.link_to_member(init);
+        if let Ok(Some(members)) = self.find_members(slot) {
+            members.link_to(init);
         }
     }
 
-    pub(crate) fn read_tasks(&mut self, slot: SandboxSlot) -> Result<TaskTable, InspectorError> {
-        let sandbox = self.sandboxes.get_mut(&slot.0);
-        let sandbox = sandbox.ok_or(InspectorError::UnknownSlot(slot))?;
-        let Some(probes) = &mut self.probes else {
-            return tasks_from_proc(u64::from(sandbox.pid_ns))
-                .map_err(|e| InspectorError::kernel("cannot list the tasks of the sandbox", e));
-        };
-        let members = sandbox.members.as_ref();
-        let mut tasks = match members.and_then(|m| probes.read_member_tasks(slot.0, m)) {
-            Some(tasks) => {
-                self.fast_task_readings += 1;
-                tasks
-            }
-            None => {
-                let tasks = probes.read_tasks(slot.0)?;
-                sandbox.members = probes.link_member_iterator(&tasks);
-                tasks
-            }
-        };
-        tasks.sort_unstable_by_key(|t| t.tid);
-        let tasks = tasks.into_iter().map(TaskInfo::from).collect();
-        Ok(TaskTable { tasks })
+    fn find_members(&self, slot: SandboxSlot) -> Result<Option<Arc<MemberReader>>, InspectorError> {
+        Ok(self.get(slot)?.members.clone())
     }
 
+    fn read_tasks(&mut self, slot: SandboxSlot) -> Result<TaskTable, InspectorError> {
+        if self.probes.is_none() {
+            return tasks_from_proc(u64::from(self.get(slot)?.pid_ns))
+                .map_err(|e| InspectorError::kernel("cannot list the tasks of the sandbox", e));
+        }
+        let members = self.find_members(slot)?;
+        match members.and_then(|members| members.read()) {
+            Some(tasks) => Ok(build_table(tasks)),
+            None => self.search_all_tasks(slot).map(build_table),
+        }
+    }
+
+    /// Finds the tasks of a sandbox among all of the host, and prepares faster readings.
+    fn search_all_tasks(&mut self, slot: SandboxSlot) -> Result<Vec<TaskRecord>, InspectorError> {
+        let members = self.find_members(slot)?;
+        let tasks = self.require_probes("read registers")?.read_tasks(slot.0)?;
+        if let Some(members) = members {
+            members.link_to_any(&tasks);
+        }
+        Ok(tasks)
+    }
+
+    /// `now` has to be read just before.
     pub(crate) fn activity_since(
         &mut self,
         slot: SandboxSlot,
         mark: &Mark,
         tasks: &TaskTable,
+        now: TaskTable,
     ) -> Result<Activity, InspectorError> {
-        let now = self.read_tasks(slot)?;
         let ran = now.ran_since(tasks);
         let current = match (&self.probes, self.get(slot)?.cell) {
             (Some(probes), Some(cell)) => Mark::from(&probes.sandboxes.read_counters(cell)),
@@ -518,6 +520,44 @@ impl From<&Counters> for Mark {
             events: counters.events,
         }
     }
+}
+
+fn build_table(mut tasks: Vec<TaskRecord>) -> TaskTable {
+    tasks.sort_unstable_by_key(|task| task.tid);
+    let tasks = tasks.into_iter().map(TaskInfo::from).collect();
+    TaskTable { tasks }
+}
+
+/// Reads the tasks of a sandbox. Only a search among all tasks of the host holds the lock.
+pub(crate) fn read_tasks(
+    registry: &Mutex<Registry>,
+    slot: SandboxSlot,
+) -> Result<TaskTable, InspectorError> {
+    match read_members(registry, slot)? {
+        Some(tasks) => Ok(build_table(tasks)),
+        None => lock(registry).read_tasks(slot),
+    }
+}
+
+/// As [`read_tasks`], with registers and signals. It needs probes.
+pub(crate) fn read_task_records(
+    registry: &Mutex<Registry>,
+    slot: SandboxSlot,
+) -> Result<Vec<TaskRecord>, InspectorError> {
+    let mut tasks = match read_members(registry, slot)? {
+        Some(tasks) => tasks,
+        None => lock(registry).search_all_tasks(slot)?,
+    };
+    tasks.sort_unstable_by_key(|task| task.tid);
+    Ok(tasks)
+}
+
+fn read_members(
+    registry: &Mutex<Registry>,
+    slot: SandboxSlot,
+) -> Result<Option<Vec<TaskRecord>>, InspectorError> {
+    let members = lock(registry).find_members(slot)?;
+    Ok(members.and_then(|members| members.read()))
 }
 
 /// Locks the registry. It is valid after every step, so a panic of another thread does not matter.

@@ -4,15 +4,16 @@
 //! This file makes the readings, and [`crate::processes::thaw`] decides from them. Their order
 //! matters, as `docs/design/04-what-ran-after-a-thaw.md` explains.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use crate::ebpf::records::TaskRecord;
-use crate::ebpf::syscall_counts::WatchId;
+use crate::ebpf::syscall_counts::{TaskSyscalls, WatchId};
 use crate::effects::SandboxSlot;
 use crate::error::InspectorError;
 use crate::processes::thaw::{ThawBecause, ThawOutcome, ThawRan, has_stood_still, judge_thaw};
-use crate::registry::{Registry, lock};
+use crate::registry::{Registry, lock, read_task_records};
 
 /// The feature that the `walk` probe set lacks.
 const WATCH_A_THAW: &str = "tell a thaw from work";
@@ -49,24 +50,38 @@ impl ThawWatch {
         shared: &Arc<Mutex<Registry>>,
         slot: SandboxSlot,
     ) -> Result<Self, InspectorError> {
-        let registry = &mut *lock(shared);
+        let mut registry = lock(shared);
         registry.check_registered(slot)?;
         let probes = registry.require_probes(WATCH_A_THAW)?;
         let skipped_hooks = probes.count_skipped_watch_hooks()?;
         let id = probes.begin_syscall_watch(slot.0)?;
-        match probes.read_tasks(slot.0) {
-            Ok(frozen) => Ok(Self {
-                registry: Arc::clone(shared),
-                slot,
-                id,
-                frozen,
-                skipped_hooks,
-            }),
-            Err(e) => {
-                probes.end_syscall_watch(slot.0, id);
-                Err(e)
-            }
-        }
+        drop(registry);
+        let mut watch = Self {
+            registry: Arc::clone(shared),
+            slot,
+            id,
+            frozen: Vec::new(),
+            skipped_hooks,
+        };
+        watch.frozen = watch.read_tasks()?;
+        Ok(watch)
+    }
+
+    fn read_tasks(&self) -> Result<Vec<TaskRecord>, InspectorError> {
+        read_task_records(&self.registry, self.slot)
+    }
+
+    /// None if calls may be missing.
+    fn read_syscalls(&self) -> Result<Option<HashMap<u32, TaskSyscalls>>, InspectorError> {
+        let mut registry = lock(&self.registry);
+        let probes = registry.require_probes(WATCH_A_THAW)?;
+        probes.read_syscalls(self.slot.0, self.id)
+    }
+
+    fn has_skipped_no_hook(&self) -> bool {
+        let mut registry = lock(&self.registry);
+        let probes = registry.require_probes(WATCH_A_THAW);
+        probes.and_then(|p| p.count_skipped_watch_hooks()).ok() == Some(self.skipped_hooks)
     }
 
     /// Decides from the activity so far.
@@ -81,14 +96,10 @@ impl ThawWatch {
     /// # Errors
     /// [`InspectorError::UnknownSlot`], or a failed call into the kernel.
     pub fn poll(&self, ignore_tgid: u32) -> Result<ThawOutcome, InspectorError> {
-        let registry = &mut *lock(&self.registry);
-        registry.check_registered(self.slot)?;
-        let probes = registry.require_probes(WATCH_A_THAW)?;
-        let now = probes.read_tasks(self.slot.0)?;
-        let calls = probes.read_syscalls(self.slot.0, self.id)?;
-        let again = probes.read_tasks(self.slot.0)?;
-        let skipped_none = probes.count_skipped_watch_hooks().ok() == Some(self.skipped_hooks);
-        let Some(calls) = calls.filter(|_| skipped_none) else {
+        let now = self.read_tasks()?;
+        let calls = self.read_syscalls()?;
+        let again = self.read_tasks()?;
+        let Some(calls) = calls.filter(|_| self.has_skipped_no_hook()) else {
             return Ok(ThawOutcome::Ran(vec![ThawRan {
                 task: None,
                 because: ThawBecause::Doubt,
@@ -109,13 +120,8 @@ impl ThawWatch {
     /// # Errors
     /// As for [`Self::poll`].
     pub fn has_stood_still(&self, ignore_tgid: u32) -> Result<bool, InspectorError> {
-        let registry = &mut *lock(&self.registry);
-        registry.check_registered(self.slot)?;
-        let probes = registry.require_probes(WATCH_A_THAW)?;
-        let now = probes.read_tasks(self.slot.0)?;
-        let calls = probes.read_syscalls(self.slot.0, self.id)?;
-        let skipped_none = probes.count_skipped_watch_hooks().ok() == Some(self.skipped_hooks);
-        let calls = calls.filter(|_| skipped_none);
+        let now = self.read_tasks()?;
+        let calls = self.read_syscalls()?.filter(|_| self.has_skipped_no_hook());
         Ok(calls.is_some_and(|calls| has_stood_still(&self.frozen, &calls, &now, ignore_tgid)))
     }
 }

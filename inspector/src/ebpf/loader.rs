@@ -113,6 +113,7 @@ fn create_maps(
         .verifier_log_level(choose_log_level())
         .override_global("SIGNAL_PENDING", &find_signal_mask(), true)
         .map_max_entries("WATCHED", options.max_sandboxes.max(1))
+        .map_max_entries("WALKS", 2 * options.max_sandboxes.max(1))
         .map_max_entries("CALLS", options.max_watched_tasks.max(1))
         .map_max_entries("LOG", ring_size(log_bytes, 4096))
         .map_max_entries("EVENTS", ring_size(options.event_bytes, 64 * 1024))

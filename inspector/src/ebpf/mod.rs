@@ -12,6 +12,7 @@ pub(crate) mod kernel_watch;
 pub(crate) mod loader;
 pub(crate) mod log_reader;
 mod mapped_array;
+pub(crate) mod members;
 pub(crate) mod options;
 mod pending;
 pub(crate) mod probe_set;

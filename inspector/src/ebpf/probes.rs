@@ -8,19 +8,20 @@ use std::any::Any;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex};
 
 use aya::Ebpf;
 use aya::maps::{Array, Map, MapData, MapError, RingBuf};
 use aya::programs::raw_trace_point::RawTracePointLink;
-use aya::programs::{Iter, Program, ProgramError, RawTracePoint};
+use aya::programs::{Iter, Program, ProgramError, ProgramFd, RawTracePoint};
 
 use super::bpf_syscall;
 use super::disk_writes::{DISK_HOOK, DiskId, DiskLog};
 use super::host_writes::{HostWrites, to_kernel_dev};
+use super::members::MemberIterator;
 use super::programs::{Hook, ProbeObject};
-use super::records::{DirtyRecord, EventRecord, MAX_MEMBERS, TASK_BYTES, TaskRecord};
+use super::records::{DirtyRecord, EventRecord, TASK_BYTES, TaskRecord};
 use super::sandbox_table::SandboxTable;
 use super::syscall_counts::{SyscallCounts, TaskSyscalls, WatchId};
 use super::waits::{WAIT_ITERATOR, WaitReader};
@@ -60,16 +61,14 @@ pub(crate) struct LoadedProbes {
     pub(crate) host_writes: HostWrites,
     pub(crate) disks: DiskLog,
     pub(crate) waits: Arc<WaitReader>,
-    /// The slot whose tasks the iterators report.
+    /// None if this kernel cannot read the tasks of one sandbox alone.
+    pub(crate) members: Option<Arc<MemberIterator>>,
+    /// The slot whose tasks [`TASK_ITERATOR`] reports.
     wanted_slot: Array<MapData, u32>,
     dirty_log: RingBuf<MapData>,
     event_log: RingBuf<MapData>,
     syscalls: SyscallCounts,
-    has_member_iterator: bool,
 }
-
-/// The task iterator linked to one task of a sandbox, from which it finds the others.
-pub(crate) struct MemberIterator(OwnedFd);
 
 /// How often the kernel has skipped a hook since load. It does so if the program is already
 /// running on that CPU.
@@ -92,14 +91,16 @@ impl LoadedProbes {
         let host_writes =
             HostWrites::map(take_array(&mut ebpf, "OUTSIDE")?.fd().as_fd(), uppers)
                 .map_err(|e| InspectorError::kernel("cannot map the record of host writes", e))?;
-        let iterator = get_program::<Iter>(&mut ebpf, WAIT_ITERATOR)?.fd();
-        let iterator = iterator
-            .map_err(io::Error::other)
-            .and_then(|fd| fd.try_clone());
         let waits = WaitReader {
-            iterator: iterator.map_err(|e| InspectorError::kernel("cannot read waits", e))?,
+            iterator: share_iterator(&mut ebpf, WAIT_ITERATOR)?,
             timers: Mutex::new(take_map(&mut ebpf, "TIMERS")?),
         };
+        let mut members = None;
+        if has_member_iterator {
+            let program = share_iterator(&mut ebpf, MEMBER_ITERATOR)?;
+            let walks = take_map(&mut ebpf, "WALKS")?;
+            members = Some(Arc::new(MemberIterator::new(program, walks)));
+        }
         Ok(Self {
             waits: Arc::new(waits),
             sandboxes,
@@ -117,7 +118,7 @@ impl LoadedProbes {
             ),
             links: Vec::new(),
             no_space_link: None,
-            has_member_iterator,
+            members,
             hooks,
             object,
             ebpf,
@@ -257,47 +258,6 @@ impl LoadedProbes {
         self.syscalls.read(slot, id)
     }
 
-    /// Links the fast iterator to one of these tasks. None if this kernel has none, or if the
-    /// sandbox has more tasks than it can report.
-    pub(crate) fn link_member_iterator(&self, tasks: &[TaskRecord]) -> Option<MemberIterator> {
-        if tasks.len() > MAX_MEMBERS {
-            return None;
-        }
-        let living = || tasks.iter().filter(|t| t.exit_state == 0);
-        // The first process of the sandbox lives longest.
-        let task = living()
-            .find(|t| t.ns_tid == 1)
-            .or_else(|| living().next())?;
-        self.link_to_member(task.tid)
-    }
-
-    /// Links the fast iterator to the task `tid` of a sandbox. None if this kernel has none.
-    pub(crate) fn link_to_member(&self, tid: u32) -> Option<MemberIterator> {
-        if !self.has_member_iterator {
-            return None;
-        }
-        let program = self.ebpf.program(MEMBER_ITERATOR)?.fd().ok()?;
-        let link = bpf_syscall::link_iterator_to_task(program.as_fd(), tid);
-        link.ok().map(MemberIterator)
-    }
-
-    /// Reads the tasks of one sandbox without visiting others; registers and signals are left out.
-    /// None means: use [`Self::read_tasks`]. See
-    /// `docs/design/05-reading-the-tasks-of-one-sandbox.md`.
-    pub(crate) fn read_member_tasks(
-        &mut self,
-        slot: u32,
-        members: &MemberIterator,
-    ) -> Option<Vec<TaskRecord>> {
-        self.wanted_slot.set(0, slot, 0).ok()?;
-        let mut bytes = vec![0; MAX_MEMBERS * TASK_BYTES];
-        // The program writes all records at once or none, so one read is enough.
-        let mut run = bpf_syscall::run_iterator(members.0.as_fd()).ok()?;
-        let len = run.read(&mut bytes).ok()?;
-        let records = bytes.get(..len).filter(|b| !b.is_empty())?;
-        records.chunks(TASK_BYTES).map(TaskRecord::decode).collect()
-    }
-
     /// Reads all tasks of one sandbox by visiting every task of the host.
     pub(crate) fn read_tasks(&mut self, slot: u32) -> Result<Vec<TaskRecord>, InspectorError> {
         let run = self.run_task_iterator(slot)?;
@@ -325,6 +285,13 @@ impl LoadedProbes {
         link.into_file()
             .map_err(|e| InspectorError::kernel(CANNOT_LIST_TASKS, e))
     }
+}
+
+/// Returns a handle of an iterator for use outside the registry's lock.
+fn share_iterator(ebpf: &mut Ebpf, name: &str) -> Result<ProgramFd, InspectorError> {
+    let program = get_program::<Iter>(ebpf, name)?.fd();
+    let shared = program.map_err(io::Error::other).and_then(ProgramFd::try_clone);
+    shared.map_err(|e| InspectorError::kernel("cannot use an iterator over tasks", e))
 }
 
 /// Attaches a hook. Dropping the returned link detaches it.

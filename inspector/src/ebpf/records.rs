@@ -31,8 +31,6 @@ const DIRTY_BYTES: usize = 24;
 const EVENT_BYTES: usize = 184;
 /// Length of `struct task_record`.
 pub(crate) const TASK_BYTES: usize = 160;
-/// `MEMBERS` of `bpf/records.h`: the most tasks that `iter_members` can report.
-pub(crate) const MAX_MEMBERS: usize = 192;
 
 /// `struct dirty`: one entry of `LOG`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,9 +113,9 @@ pub(crate) struct TaskRecord {
     pub(crate) nivcsw: u64,
     pub(crate) pcount: u64,
     pub(crate) comm: String,
-    /// None if the task is not in 64-bit code on x86-64, or if `iter_members` read it.
+    /// None if the task is not in 64-bit code on x86-64.
     pub(crate) regs: Option<Registers>,
-    /// A stop signal is pending for its process. `iter_members` reads neither this nor `regs`.
+    /// A stop signal is pending for its process.
     pub(crate) stopping: bool,
 }
 

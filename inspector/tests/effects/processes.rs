@@ -111,7 +111,7 @@ pub(crate) fn idle_sandbox_has_not_run() -> Result<()> {
     Ok(())
 }
 
-/// Compares both ways of reading tasks, also with more tasks than the fast one can report.
+/// Compares both ways of reading tasks, also with several pages of the fast one.
 pub(crate) fn both_iterators_report_the_same_tasks() -> Result<()> {
     for plainest_form in [false, true] {
         let options = InspectorOptions {
@@ -127,7 +127,7 @@ pub(crate) fn both_iterators_report_the_same_tasks() -> Result<()> {
         watched.sandbox.run("wait")?;
         let stopped = watched.sandbox.run("hold block")?;
         watched.sandbox.run(&format!("stop {stopped}"))?;
-        for more in [0, 1, 50, 100, 100] {
+        for more in [0, 1, 50, 100, 100, 200] {
             for _ in 0..more {
                 watched.sandbox.run("hold block")?;
             }
@@ -136,10 +136,9 @@ pub(crate) fn both_iterators_report_the_same_tasks() -> Result<()> {
             let used = watched.inspector.quick_readings() - before;
             let all = whole.tasks(slot)?;
             ensure!(quick == all, "{more} more: {quick:?}\n{all:?}");
-            // The fast iterator reports at most 192 tasks: `MEMBERS` of bpf/records.h.
             // The first reading is always a slow one, which finds the first task.
             ensure!(
-                (used > 0) == (all.tasks.len() <= 192),
+                used > 0,
                 "{more} more: {used} quick readings of {} tasks",
                 all.tasks.len()
             );

@@ -11,7 +11,7 @@ use tidepool_store_state_machine::{Command, Refusal, Reply};
 
 use crate::disk::DiskError;
 use crate::envelope::Envelope;
-use crate::ids::{CallToken, FetchId, LogIndex, LogPosition};
+use crate::ids::{BatchNo, CallToken, FetchId, LogIndex, LogPosition};
 use crate::page::{Page, PageRequest};
 
 /// An event for the core.
@@ -39,6 +39,8 @@ pub enum Input {
     PageFetched { fetch: FetchId, page: Page },
     /// A fetch failed. The core tries another source.
     FetchFailed { fetch: FetchId },
+    /// The answer to [`Action::Sync`]: this batch and all earlier ones are durable.
+    Synced(BatchNo),
     /// Whether the disk of this node has space for new writes. The core assumes so at first. A node
     /// without space hands its leadership to members that have some.
     Room(bool),
@@ -76,8 +78,8 @@ impl Target {
     }
 }
 
-/// A task for the caller. Execute it only after the call that queued it has returned. Only `Answer`
-/// and `ReadReady` must not get lost.
+/// A task for the caller. Execute it only after the call that queued it has returned. Only `Sync`,
+/// `Answer` and `ReadReady` must not get lost.
 #[derive(Debug)]
 pub enum Action {
     /// Send these to a node, preferably in order. Loss, duplication and reordering are harmless.
@@ -85,6 +87,9 @@ pub enum Action {
         to: NodeId,
         envelopes: Vec<Envelope>,
     },
+    /// Make all written batches durable, while the core goes on. Then answer with
+    /// [`Input::Synced`]. One sync may serve several of these actions.
+    Sync(BatchNo),
     /// The result of a proposal.
     Answer {
         token: CallToken,

@@ -6,7 +6,7 @@
 //!   `sync` makes all earlier ones durable.
 //! - Reads see a batch as soon as it is written.
 //! - [`Disk::has_body`] is true only for a complete body that is durable no later than the next
-//!   synced batch. A body that is still being written does not count.
+//!   batch with log entries. A body that is still being written does not count.
 //! - A deletion of bodies never becomes durable before the batches written before it;
 //!   `docs/design/11-bodies-of-log-entries.md` explains why.
 //! - After [`DiskError::Full`] nothing of the batch is written, and the same batch may be tried

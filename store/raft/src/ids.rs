@@ -18,6 +18,11 @@ number_id!(
     CallToken,
     u64
 );
+number_id!(
+    /// Counts the batches that need a sync, from 1 in each run of the core.
+    BatchNo,
+    u64
+);
 
 impl LogIndex {
     /// Below every entry; stands for no entry.

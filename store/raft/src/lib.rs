@@ -16,7 +16,8 @@
 //!
 //! Invariants:
 //! - Nothing is sent, answered or applied before the log entries and votes that it depends on are
-//!   durable. Appends of a leader are the one exception (`docs/design/14-write-batches.md`).
+//!   durable. Appends of a leader and responses to heartbeats do not wait for the sync of new
+//!   entries (`docs/design/14-write-batches.md`).
 //! - A follower acknowledges an entry only when every body that the entry brings is durable there,
 //!   or was reported as collected. The log contains names, never bodies
 //!   (`docs/design/11-bodies-of-log-entries.md`).
@@ -44,7 +45,7 @@ pub use api::{
 };
 pub use disk::{Disk, DiskError, DiskOp, LoadedLog, StagedRow};
 pub use envelope::{Body, Envelope, EnvelopeError, MAX_ENVELOPE};
-pub use ids::{CallToken, FetchId, LogIndex, LogPosition};
+pub use ids::{BatchNo, CallToken, FetchId, LogIndex, LogPosition};
 pub use members::Members;
 pub use multi_raft::{INITIAL_LOG_POSITION, MultiRaft, MultiRaftConfig, TICK_MS, bootstrap};
 pub use page::{MAX_PAGE, PAGE_BYTES, Page, PageRequest, Row};

@@ -36,6 +36,8 @@ pub(crate) trait WriteObserver {
 enum UnsyncedWrite {
     Batch(Vec<DiskOp>),
     DeletedBodies(Vec<ChunkName>),
+    /// Bodies that were stored before a batch with log entries, or before a sync began.
+    StoredBodies(BTreeSet<ChunkName>),
 }
 
 /// A batch that the disk was writing when it failed. The crash keeps all of it or none.
@@ -60,6 +62,8 @@ pub(crate) struct SimDisk {
     current: Replicas,
     durable: Replicas,
     unsynced: Vec<UnsyncedWrite>,
+    /// The number of unsynced writes that the running background sync covers.
+    syncing: usize,
     torn_batch: Option<TornBatch>,
     bodies: BTreeMap<ChunkName, Body>,
     durable_bodies: BTreeMap<ChunkName, Body>,
@@ -72,7 +76,7 @@ pub(crate) struct SimDisk {
     pub(crate) is_full: bool,
     /// The disk fails after this many writes.
     pub(crate) writes_until_failure: Option<u32>,
-    /// The duration of a write with a sync.
+    /// The duration of a sync.
     pub(crate) sync_us: u64,
     /// The duration of all writes since the node last reset this.
     pub(crate) spent_us: u64,
@@ -90,6 +94,7 @@ impl SimDisk {
             current: Replicas::new(),
             durable: Replicas::new(),
             unsynced: Vec::new(),
+            syncing: 0,
             torn_batch: None,
             bodies: BTreeMap::new(),
             durable_bodies: BTreeMap::new(),
@@ -178,11 +183,28 @@ impl SimDisk {
     }
 
     fn sync(&mut self) {
-        for write in std::mem::take(&mut self.unsynced) {
+        self.begin_sync();
+        self.finish_sync();
+    }
+
+    /// Starts a sync of all that is written so far.
+    pub(crate) fn begin_sync(&mut self) {
+        self.order_bodies();
+        self.syncing = self.unsynced.len();
+    }
+
+    pub(crate) fn finish_sync(&mut self) {
+        let later = self.unsynced.split_off(std::mem::take(&mut self.syncing));
+        for write in std::mem::replace(&mut self.unsynced, later) {
             self.make_durable(write);
         }
-        for name in std::mem::take(&mut self.unsynced_bodies) {
-            self.make_body_durable(name);
+    }
+
+    /// From now on, no later write survives a crash without the bodies that are stored so far.
+    fn order_bodies(&mut self) {
+        let names = std::mem::take(&mut self.unsynced_bodies);
+        if !names.is_empty() {
+            self.unsynced.push(UnsyncedWrite::StoredBodies(names));
         }
     }
 
@@ -194,6 +216,11 @@ impl SimDisk {
             UnsyncedWrite::DeletedBodies(names) => names.iter().for_each(|name| {
                 self.durable_bodies.remove(name);
             }),
+            UnsyncedWrite::StoredBodies(names) => {
+                for name in names {
+                    self.make_body_durable(name);
+                }
+            }
         }
     }
 
@@ -206,6 +233,7 @@ impl SimDisk {
     /// Returns the disk as the node finds it after a crash.
     pub(crate) fn crash(mut self) -> Self {
         let mut writes = std::mem::take(&mut self.unsynced);
+        self.syncing = 0;
         let mut synced_at = None;
         if let Some(torn) = self.torn_batch.take() {
             writes.push(UnsyncedWrite::Batch(torn.ops));
@@ -259,6 +287,9 @@ impl Disk for SimDisk {
     fn write(&mut self, batch: &[DiskOp], sync: bool) -> Result<(), DiskError> {
         if self.is_full {
             return Err(DiskError::Full("no room".into()));
+        }
+        if batch.iter().any(|op| matches!(op, DiskOp::Entry { .. })) {
+            self.order_bodies();
         }
         if let Some(left) = &mut self.writes_until_failure {
             if *left == 0 {

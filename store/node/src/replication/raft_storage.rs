@@ -1,7 +1,7 @@
 //! The storage behind the raft core: logs and states in the database, bodies in the body store.
 //!
-//! The core relies on the order of the database's write-ahead log: a synced batch makes everything
-//! written before durable, including the index entries of bodies.
+//! The core relies on the order of the database's write-ahead log: a batch is never durable without
+//! everything written before, including the index entries of bodies.
 
 use std::sync::Arc;
 

@@ -11,18 +11,16 @@ use super::MultiRaft;
 use super::batch::{AfterWrite, AppliedEntries, Batch};
 use crate::api::{MultiRaftError, Rejection};
 use crate::disk::{Disk, DiskOp};
-use crate::replica::{Committed, Replica};
+use crate::replica::{Committed, Replica, SyncNeed};
 use crate::state_view::StateView;
 
 impl<D: Disk> MultiRaft<D> {
     /// Applies the committed entries of all groups. Their effects become the next batch.
     pub(super) fn apply_committed(&mut self) -> Result<(), MultiRaftError> {
-        let (mut ops, mut late_messages) = (Vec::new(), Vec::new());
+        let mut ops = Vec::new();
         let mut applied = AppliedEntries::default();
         for (group, replica) in &mut self.replicas {
-            let committed = replica.raft.handle_persisted()?;
-            let late = replica.raft.take_late_messages().into_iter();
-            late_messages.extend(late.map(|message| (*group, message)));
+            let committed = replica.raft.handle_written(self.written)?;
             let Some(index) = committed.last().map(Committed::index) else {
                 continue;
             };
@@ -34,14 +32,11 @@ impl<D: Disk> MultiRaft<D> {
             });
             applied.indexes.push((*group, index));
         }
-        for (group, message) in late_messages {
-            self.send_raft_message(group, message);
-        }
         if !ops.is_empty() {
             // No sync: after a crash the entries are still in the log and are applied again.
             self.batch = Some(Batch {
                 ops,
-                sync: false,
+                sync: SyncNeed::None,
                 next: AfterWrite::FinishApplied(applied),
             });
         }
@@ -75,7 +70,7 @@ impl<D: Disk> MultiRaft<D> {
         if !ops.is_empty() {
             self.batch = Some(Batch {
                 ops,
-                sync: false,
+                sync: SyncNeed::None,
                 next: AfterWrite::Nothing,
             });
         }

@@ -2,24 +2,23 @@
 //!
 //! `ready` and `apply` build batches; `MultiRaft::process_ready` writes them.
 
-use raft::eraftpb::Message;
 use tidepool_proto::{ChunkName, GroupId};
 use tidepool_store_state_machine::{Refusal, Reply};
 
 use crate::disk::DiskOp;
 use crate::ids::{CallToken, LogIndex};
+use crate::replica::SyncNeed;
 
 pub(super) struct Batch {
     pub(super) ops: Vec<DiskOp>,
-    /// Whether the batch must be durable before the work that follows.
-    pub(super) sync: bool,
+    pub(super) sync: SyncNeed,
     pub(super) next: AfterWrite,
 }
 
 /// The work that follows a batch.
 pub(super) enum AfterWrite {
-    /// The batch persisted log entries. Send these messages, then apply committed entries.
-    SendAndApply(Vec<(GroupId, Message)>),
+    /// The batch contains the changes of logs. Apply committed entries.
+    Apply,
     /// The batch contains the effects of committed entries.
     FinishApplied(AppliedEntries),
     Nothing,

@@ -31,7 +31,7 @@ use tidepool_proto::{GroupId, NodeId};
 
 use crate::api::{Action, Input, MultiRaftError, Order, Target};
 use crate::disk::{Disk, DiskOp};
-use crate::ids::{LogIndex, LogPosition};
+use crate::ids::{BatchNo, LogIndex, LogPosition};
 use crate::members::Members as _;
 use crate::replica::{GroupConfig, LogBounds, Replica};
 use batch::Batch;
@@ -105,6 +105,9 @@ pub struct MultiRaft<D> {
     meta_contact: LeaderContact,
     /// The next batch, if it is collected already or waits for disk space.
     batch: Option<Batch>,
+    /// The last batch that needs a sync, and the last that has had one.
+    written: BatchNo,
+    durable: BatchNo,
     ticks: u64,
     /// The latest time of any input. It never goes back, even if the clock does.
     now_ms: u64,
@@ -130,6 +133,8 @@ impl<D: Disk> MultiRaft<D> {
             outputs: Outputs::default(),
             meta_contact: LeaderContact::default(),
             batch: None,
+            written: BatchNo(0),
+            durable: BatchNo(0),
             ticks: 0,
             now_ms: 0,
         };
@@ -217,6 +222,7 @@ impl<D: Disk> MultiRaft<D> {
             Input::BodiesFetched { fetch, gone } => self.handle_bodies(fetch, gone)?,
             Input::PageFetched { fetch, page } => self.handle_page(fetch, page)?,
             Input::FetchFailed { fetch } => self.handle_failed_fetch(fetch),
+            Input::Synced(batch) => self.durable = self.durable.max(batch),
             Input::Room(has_space) => {
                 // Announce a full disk at once, so that no member hands the leadership back.
                 if self.capacity.set_space(has_space) {

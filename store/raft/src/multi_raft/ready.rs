@@ -1,7 +1,7 @@
-//! Persists the new log entries of all groups together, with one sync.
+//! Persists the new log entries of all groups together, in one batch.
 //!
-//! Messages that need no sync leave first: a leader's appends travel while its own disk syncs. See
-//! `docs/design/14-write-batches.md`.
+//! The caller syncs the batch in the background, and only the messages and entries that depend on
+//! the batch wait for that. See `docs/design/14-write-batches.md`.
 
 use raft::eraftpb::Message;
 use tidepool_proto::{GroupId, NodeId};
@@ -13,7 +13,7 @@ use crate::api::{Action, MultiRaftError, Rejection};
 use crate::disk::{Disk, DiskError, DiskOp};
 use crate::envelope::Body;
 use crate::ids::{LogIndex, LogPosition};
-use crate::replica::Persist;
+use crate::replica::{Persist, SyncNeed};
 
 impl<D: Disk> MultiRaft<D> {
     /// Collects the next batch and queues the messages that may leave before it is written. This is
@@ -30,7 +30,7 @@ impl<D: Disk> MultiRaft<D> {
     pub fn process_ready(&mut self) -> Result<(), MultiRaftError> {
         while let Some(batch) = self.batch.take().or_else(|| self.collect_batch()) {
             if !batch.ops.is_empty() {
-                let sync = batch.sync && !is_armed(Bug::AckBeforeFsync);
+                let sync = batch.sync == SyncNeed::Blocking && !is_armed(Bug::AckBeforeFsync);
                 match self.disk.write(&batch.ops, sync) {
                     Ok(()) => self.capacity.set_stalled(false),
                     Err(DiskError::Full(_)) => {
@@ -41,12 +41,11 @@ impl<D: Disk> MultiRaft<D> {
                     Err(e) => return Err(e.into()),
                 }
             }
+            self.count_written(batch.sync);
             match batch.next {
-                AfterWrite::SendAndApply(messages) => {
-                    for (group, message) in messages {
-                        self.send_raft_message(group, message);
-                    }
+                AfterWrite::Apply => {
                     self.apply_committed()?;
+                    self.release_synced();
                 }
                 AfterWrite::FinishApplied(applied) => self.finish_applied(applied)?,
                 AfterWrite::Nothing => {}
@@ -55,6 +54,31 @@ impl<D: Disk> MultiRaft<D> {
         self.settle_calls();
         self.outputs.flush_envelopes();
         Ok(())
+    }
+
+    /// Numbers a written batch, and asks for its sync.
+    fn count_written(&mut self, sync: SyncNeed) {
+        if sync == SyncNeed::None {
+            return;
+        }
+        self.written = self.written.next();
+        if sync == SyncNeed::Blocking || is_armed(Bug::AckBeforeFsync) {
+            self.durable = self.written;
+        } else {
+            self.outputs.push(Action::Sync(self.written));
+        }
+    }
+
+    /// Tells raft of the batches that have become durable, and sends the messages that waited.
+    fn release_synced(&mut self) {
+        let mut messages = Vec::new();
+        for (group, replica) in &mut self.replicas {
+            let released = replica.raft.handle_synced(self.durable);
+            messages.extend(released.into_iter().map(|message| (*group, message)));
+        }
+        for (group, message) in messages {
+            self.send_raft_message(group, message);
+        }
     }
 
     pub(super) fn send_raft_message(&mut self, group: GroupId, mut message: Message) {
@@ -67,8 +91,10 @@ impl<D: Disk> MultiRaft<D> {
 
     /// Collects the changes to persist in all groups, and queues messages that need not wait.
     fn collect_batch(&mut self) -> Option<Batch> {
-        let (mut ops, mut messages_after) = (Vec::new(), Vec::new());
-        let (mut any_ready, mut sync) = (false, false);
+        self.release_synced();
+        let mut ops = Vec::new();
+        let mut any_ready = false;
+        let mut sync = SyncNeed::None;
         let mut messages = Vec::new();
         for (group, replica) in &mut self.replicas {
             let last_index = replica.raft.last_index();
@@ -76,11 +102,9 @@ impl<D: Disk> MultiRaft<D> {
                 continue;
             };
             any_ready = true;
-            sync |= persist.sync || persist.installed.is_some();
+            sync = sync.max(persist.sync);
             let now = std::mem::take(&mut persist.messages);
             messages.extend(now.into_iter().map(|m| (*group, m)));
-            let after = std::mem::take(&mut persist.messages_after);
-            messages_after.extend(after.into_iter().map(|m| (*group, m)));
             push_log_ops(*group, last_index, persist, &mut ops);
         }
         for (group, message) in messages {
@@ -89,7 +113,7 @@ impl<D: Disk> MultiRaft<D> {
         any_ready.then_some(Batch {
             ops,
             sync,
-            next: AfterWrite::SendAndApply(messages_after),
+            next: AfterWrite::Apply,
         })
     }
 

@@ -18,7 +18,7 @@ use crate::ids::LogIndex;
 
 pub(crate) use pending_appends::{AppendStep, PendingAppends, find_brought_bodies};
 pub use raft_group::LogBounds;
-pub(crate) use raft_group::{Committed, GroupConfig, Persist, RaftGroup};
+pub(crate) use raft_group::{Committed, GroupConfig, Persist, RaftGroup, SyncNeed};
 pub(crate) use snapshot_install::{InstallStep, SnapshotInstall};
 
 pub(crate) struct Replica {

@@ -1,18 +1,19 @@
 //! Raft for one group: wraps `RawNode` of raft-rs.
 //!
 //! `MultiRaft` repeats these steps: take the changes to persist with [`RaftGroup::take_ready`],
-//! write them (one sync for all groups of the node), call [`RaftGroup::handle_persisted`], apply
-//! the entries that it returns, and call [`RaftGroup::handle_applied`]. Between the first two calls
-//! the group refuses proposals and drops messages.
+//! write them (one batch for all groups of the node), call [`RaftGroup::handle_written`], apply the
+//! entries that it returns, and call [`RaftGroup::handle_applied`]. Between the first two calls the
+//! group refuses proposals and drops messages. It works on while the batch is synced, and
+//! [`RaftGroup::handle_synced`] releases the messages that waited for that.
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use raft::eraftpb::{
     ConfChange, ConfChangeSingle, ConfChangeV2, ConfState, Entry, EntryType, HardState, Message,
-    SnapshotMetadata,
+    MessageType, SnapshotMetadata,
 };
 use raft::{Config, ProgressState, RawNode, Ready, SnapshotStatus, StateRole, Storage};
 use raft_prost::Message as _;
@@ -23,7 +24,7 @@ use super::log::MemoryLog;
 use super::log_holds::LogHolds;
 use crate::api::MultiRaftError;
 use crate::disk::LoadedLog;
-use crate::ids::{CallToken, LogIndex, LogPosition};
+use crate::ids::{BatchNo, CallToken, LogIndex, LogPosition};
 use crate::members::Members as _;
 
 /// A log of more bytes than this is compacted, whatever its [`LogBounds`].
@@ -70,7 +71,18 @@ pub(crate) struct GroupConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NotNow;
 
-/// Changes to persist before [`RaftGroup::handle_persisted`], and the messages to send.
+/// The sync that changes need, from the weakest to the strongest.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum SyncNeed {
+    #[default]
+    None,
+    /// New entries: the node works on during the sync.
+    Background,
+    /// A new term, a vote or a raft snapshot: the node does nothing before they are durable.
+    Blocking,
+}
+
+/// Changes to write before [`RaftGroup::handle_written`], and the messages to send.
 #[derive(Debug, Default)]
 pub(crate) struct Persist {
     /// Replaces all entries from the first one's index on.
@@ -78,12 +90,19 @@ pub(crate) struct Persist {
     pub(crate) hard: Option<HardState>,
     /// The staged rows of a raft snapshot become the state, and the log starts after it.
     pub(crate) installed: Option<SnapshotMetadata>,
-    /// Whether the changes need a sync of their own.
-    pub(crate) sync: bool,
-    /// Messages that may leave before the changes are durable.
+    pub(crate) sync: SyncNeed,
+    /// Messages that may leave before the changes are written.
     pub(crate) messages: Vec<Message>,
-    /// Messages that must wait until the changes are durable.
-    pub(crate) messages_after: Vec<Message>,
+}
+
+/// A `Ready` that is written, and that raft does not count as durable yet.
+struct UnsyncedReady {
+    number: u64,
+    /// The batch that must be durable. It is 0 if only earlier `Ready`s need a sync.
+    batch: BatchNo,
+    /// The index of the raft snapshot that it installs, or 0.
+    snapshot: u64,
+    messages: Vec<Message>,
 }
 
 /// A committed entry, to be applied in order.
@@ -136,11 +155,12 @@ pub(crate) struct Compaction {
 pub(crate) struct RaftGroup {
     raw: RawNode<MemoryLog>,
     config: GroupConfig,
-    /// Taken by the caller, not yet reported as persisted.
-    being_persisted: Option<Ready>,
+    /// Taken by the caller, not yet reported as written, with the messages that wait for its sync.
+    being_written: Option<(Ready, Vec<Message>)>,
+    unsynced: VecDeque<UnsyncedReady>,
+    /// The last term and vote that were taken for writing.
+    term_and_vote: (u64, u64),
     committed: Vec<Entry>,
-    /// Messages that raft produced after the last [`Persist`].
-    late_messages: Vec<Message>,
     /// Members to which a raft snapshot was announced, and the ticks since then.
     announced: BTreeMap<NodeId, u32>,
     holds: LogHolds,
@@ -205,11 +225,12 @@ impl RaftGroup {
         let mut opened = Self {
             opened_with: LogIndex(raw.raft.raft_log.last_index()),
             forgotten_commit,
+            term_and_vote: (raw.raft.term, raw.raft.vote),
             raw,
             config,
-            being_persisted: None,
+            being_written: None,
+            unsynced: VecDeque::new(),
             committed: Vec::new(),
-            late_messages: Vec::new(),
             announced: BTreeMap::new(),
             holds: LogHolds::default(),
             reads: PendingReads::default(),
@@ -314,7 +335,7 @@ impl RaftGroup {
 
     /// Proposes a command. `token` comes back with the committed entry.
     pub(crate) fn propose(&mut self, token: CallToken, data: Vec<u8>) -> Result<(), NotNow> {
-        if self.being_persisted.is_some() || !self.is_leader() {
+        if self.being_written.is_some() || !self.is_leader() {
             return Err(NotNow);
         }
         let context = self.encode_context(token);
@@ -323,7 +344,7 @@ impl RaftGroup {
 
     /// Starts a linearizable read. `token` comes back from [`RaftGroup::take_finished_reads`].
     pub(crate) fn start_read(&mut self, token: CallToken) -> Result<(), NotNow> {
-        if self.being_persisted.is_some() || !self.is_leader() {
+        if self.being_written.is_some() || !self.is_leader() {
             return Err(NotNow);
         }
         // raft-rs silently drops a read that comes before the first commit of the leader's term.
@@ -344,7 +365,7 @@ impl RaftGroup {
 
     /// Proposes a change of members. If raft refuses it, an empty entry is committed instead.
     pub(crate) fn propose_members(&mut self, change: ConfChangeV2) -> Result<(), NotNow> {
-        if self.being_persisted.is_some() || !self.can_serve() || self.raw.raft.has_pending_conf() {
+        if self.being_written.is_some() || !self.can_serve() || self.raw.raft.has_pending_conf() {
             return Err(NotNow);
         }
         self.raw
@@ -354,7 +375,7 @@ impl RaftGroup {
 
     /// Hands leadership to a voter, if this node leads.
     pub(crate) fn transfer_leadership(&mut self, to: NodeId) {
-        let may_transfer = self.being_persisted.is_none()
+        let may_transfer = self.being_written.is_none()
             && self.is_leader()
             && self.raw.raft.lead_transferee.is_none();
         if may_transfer {
@@ -362,8 +383,14 @@ impl RaftGroup {
         }
     }
 
+    /// Whether this node would win an election with entries that are not durable, at which raft
+    /// panics. With other voters, the sync of the new term comes between.
+    fn would_lead_too_early(&self) -> bool {
+        !self.unsynced.is_empty() && !self.is_leader() && self.is_only_voter()
+    }
+
     pub(crate) fn tick(&mut self) {
-        if self.being_persisted.is_some() {
+        if self.being_written.is_some() || self.would_lead_too_early() {
             return;
         }
         self.raw.tick();
@@ -425,7 +452,9 @@ impl RaftGroup {
     /// Processes a message of another member. Raft tolerates lost messages, so one that cannot be
     /// processed now is dropped.
     pub(crate) fn step(&mut self, message: Message) {
-        if self.being_persisted.is_none() {
+        let is_too_early =
+            message.msg_type() == MessageType::MsgTimeoutNow && self.would_lead_too_early();
+        if self.being_written.is_none() && !is_too_early {
             // An error only means that raft rejects the message, such as a non-member's response.
             let _ = self.raw.step(message);
         }
@@ -433,7 +462,7 @@ impl RaftGroup {
 
     /// Returns the changes to persist next, if there are any.
     pub(crate) fn take_ready(&mut self) -> Option<Persist> {
-        if self.being_persisted.is_some() || !self.raw.has_ready() {
+        if self.being_written.is_some() || !self.raw.has_ready() {
             return None;
         }
         let mut ready = self.raw.ready();
@@ -459,29 +488,46 @@ impl RaftGroup {
             log.restart_after(snapshot);
         }
         log.append(&entries);
-        let persist = Persist {
-            sync: ready.must_sync(),
-            messages: ready.take_messages(),
-            messages_after: ready.take_persisted_messages(),
+        let now = (self.raw.raft.term, self.raw.raft.vote);
+        let has_voted = std::mem::replace(&mut self.term_and_vote, now) != now;
+        let sync = if has_voted || installed.is_some() {
+            SyncNeed::Blocking
+        } else if ready.must_sync() {
+            SyncNeed::Background
+        } else {
+            SyncNeed::None
+        };
+        let mut messages = ready.take_messages();
+        let mut waiting = ready.take_persisted_messages();
+        // Reads wait for these responses, which promise nothing about the log.
+        if sync != SyncNeed::Blocking {
+            let confirms = |m: &mut Message| m.msg_type() == MessageType::MsgHeartbeatResponse;
+            messages.extend(waiting.extract_if(.., confirms));
+        }
+        self.being_written = Some((ready, waiting));
+        Some(Persist {
             entries,
             hard,
             installed,
-        };
-        self.being_persisted = Some(ready);
-        Some(persist)
+            sync,
+            messages,
+        })
     }
 
-    /// Records that the last [`Persist`] is durable. Returns the entries that are committed now.
-    pub(crate) fn handle_persisted(&mut self) -> Result<Vec<Committed>, MultiRaftError> {
-        if let Some(ready) = self.being_persisted.take() {
-            let snapshot = ready.snapshot().metadata.as_ref().map_or(0, |m| m.index);
-            self.applied = self.applied.max(LogIndex(snapshot));
-            let mut light = self.raw.advance_append(ready);
-            self.committed.extend(light.take_committed_entries());
-            self.late_messages.extend(light.take_messages());
-            if snapshot > 0 {
-                self.raw.advance_apply_to(snapshot);
-            }
+    /// Records that the last [`Persist`] is written, and durable once `batch` is. Returns the
+    /// entries to apply, which are committed and durable.
+    pub(crate) fn handle_written(
+        &mut self,
+        batch: BatchNo,
+    ) -> Result<Vec<Committed>, MultiRaftError> {
+        if let Some((ready, messages)) = self.being_written.take() {
+            self.unsynced.push_back(UnsyncedReady {
+                number: ready.number(),
+                batch: if ready.must_sync() { batch } else { BatchNo(0) },
+                snapshot: ready.snapshot().metadata.as_ref().map_or(0, |m| m.index),
+                messages,
+            });
+            self.raw.advance_append_async(ready);
         }
         let entries = std::mem::take(&mut self.committed);
         entries
@@ -490,9 +536,19 @@ impl RaftGroup {
             .collect()
     }
 
-    /// Returns messages that raft produced after the last [`Persist`]. They may leave at once.
-    pub(crate) fn take_late_messages(&mut self) -> Vec<Message> {
-        std::mem::take(&mut self.late_messages)
+    /// Records that all batches up to `durable` are. Returns the messages that waited for them.
+    pub(crate) fn handle_synced(&mut self, durable: BatchNo) -> Vec<Message> {
+        debug_assert!(self.being_written.is_none());
+        let mut messages = Vec::new();
+        while let Some(ready) = self.unsynced.pop_front_if(|ready| ready.batch <= durable) {
+            self.raw.on_persist_ready(ready.number);
+            if ready.snapshot > 0 {
+                self.applied = self.applied.max(LogIndex(ready.snapshot));
+                self.raw.advance_apply_to(ready.snapshot);
+            }
+            messages.extend(ready.messages);
+        }
+        messages
     }
 
     fn decode_committed(&mut self, entry: Entry) -> Result<Committed, MultiRaftError> {
@@ -550,7 +606,7 @@ impl RaftGroup {
         }
         if self.can_serve() {
             for token in std::mem::take(&mut self.reads.commit) {
-                // This cannot fail: the node leads, and nothing is being persisted here.
+                // This cannot fail: the node leads, and nothing is being written here.
                 let _ = self.start_read(token);
             }
         }

@@ -96,6 +96,8 @@ pub(crate) struct Cluster {
     pub(crate) broken_links: BTreeSet<(u64, u64)>,
     /// Fetches of bodies from this node are never answered.
     pub(crate) hangs: Option<u64>,
+    /// The background syncs of these nodes never end.
+    pub(crate) hung_disks: BTreeSet<u64>,
     /// The head and the rows of snapshot views, frozen at the request for their first page.
     pub(crate) views: BTreeMap<u64, (Page, Vec<Row>)>,
     /// The counter for call tokens, view ids and runs.
@@ -157,6 +159,7 @@ impl Cluster {
             mail: VecDeque::new(),
             broken_links: BTreeSet::new(),
             hangs: None,
+            hung_disks: BTreeSet::new(),
             views: BTreeMap::new(),
             last_id: 1000,
             answers: BTreeMap::new(),
@@ -215,6 +218,12 @@ impl Cluster {
             Action::Send { to, envelopes } => {
                 self.mail
                     .extend(envelopes.into_iter().map(|e| (node, to.0, e)));
+            }
+            Action::Sync(_) if self.hung_disks.contains(&node) => {}
+            Action::Sync(batch) => {
+                let disk = self.nodes.get_mut(&node).unwrap().disk_mut();
+                disk.durable = disk.written.clone();
+                self.input(node, Input::Synced(batch));
             }
             Action::Answer { token, result } => {
                 assert!(

@@ -7,4 +7,5 @@ mod full_disk;
 mod groups;
 mod membership_model;
 mod replicas;
+mod syncs;
 mod votes;

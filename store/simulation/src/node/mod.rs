@@ -2,7 +2,8 @@
 //!
 //! Messages wait in an inbox. The world calls [`Node::process_inbox`], which hands them to the
 //! core, lets it write to the disk, and executes its actions. The node is then busy for as long as
-//! its disk took; output that depends on the write leaves after that time.
+//! its disk took; output that depends on the write leaves after that time. Syncs of
+//! new entries run in the background, one at a time.
 //!
 //! - `hosts`: leases of hosts, and the supervisor
 //! - `mending`: the replacement of dead nodes
@@ -26,8 +27,8 @@ use std::time::Duration;
 use tidepool_proto::cluster::NodeState;
 use tidepool_proto::{GroupId, NodeId};
 use tidepool_store_raft::{
-    Action, BodyFetch, CallToken, Envelope, FetchId, Input, LogBounds, MAX_ENVELOPE, MultiRaft,
-    MultiRaftConfig, MultiRaftError, Order, Target,
+    Action, BatchNo, BodyFetch, CallToken, Envelope, FetchId, Input, LogBounds, MAX_ENVELOPE,
+    MultiRaft, MultiRaftConfig, MultiRaftError, Order, Target,
 };
 use tidepool_store_state_machine::leases::Leases;
 use tidepool_store_state_machine::{ClusterState, Layout, bugs, keys, placement};
@@ -68,6 +69,7 @@ pub(crate) enum Inbound {
     Request { call: CallId, request: Request },
     Tick,
     FetchTimeout(FetchId),
+    SyncEnded(BatchNo),
     TransferLeadership { group: GroupId, to: NodeId },
     Scrub,
 }
@@ -83,6 +85,11 @@ pub(crate) enum Outbound {
         result: RequestResult<Answer>,
     },
     FetchTimer(FetchId),
+    /// A background sync of the batches up to this one has begun, and takes so long.
+    SyncTimer {
+        batch: BatchNo,
+        duration_us: u64,
+    },
     /// An input for the node itself, for the next [`Node::process_inbox`].
     ToSelf(Inbound),
 }
@@ -126,6 +133,8 @@ pub(crate) struct Node {
     /// The world has scheduled a call of [`Node::process_inbox`].
     pub(crate) is_run_scheduled: bool,
     pub(crate) busy_until: u64,
+    /// The last batch that the core wants synced, while a background sync runs.
+    wanted_sync: Option<BatchNo>,
     proposals: BTreeMap<CallToken, Proposer>,
     reads: BTreeMap<CallToken, PendingRead>,
     puts: BTreeMap<CallToken, PendingPut>,
@@ -175,6 +184,7 @@ impl Node {
             inbox: VecDeque::new(),
             is_run_scheduled: false,
             busy_until: config.now_us,
+            wanted_sync: None,
             proposals: BTreeMap::new(),
             reads: BTreeMap::new(),
             puts: BTreeMap::new(),
@@ -259,6 +269,13 @@ impl Node {
             Inbound::Packet { from, packet } => self.handle_packet(now_ms, from, packet),
             Inbound::Request { call, request } => self.handle_request(now_ms, call, request),
             Inbound::FetchTimeout(fetch) => self.raft.handle(now_ms, Input::FetchFailed { fetch }),
+            Inbound::SyncEnded(batch) => {
+                self.raft.disk_mut().finish_sync();
+                if let Some(next) = self.wanted_sync.take().filter(|wanted| *wanted > batch) {
+                    self.request_sync(next);
+                }
+                self.raft.handle(now_ms, Input::Synced(batch))
+            }
             Inbound::TransferLeadership { group, to } => {
                 let order = Input::Order(Order::Transfer { group, to });
                 self.raft.handle(now_ms, order)
@@ -267,6 +284,14 @@ impl Node {
                 self.scrub();
                 Ok(())
             }
+        }
+    }
+
+    fn request_sync(&mut self, batch: BatchNo) {
+        if self.wanted_sync.replace(batch).is_none() {
+            self.raft.disk_mut().begin_sync();
+            let duration_us = self.raft.disk().sync_us;
+            self.output.push(Outbound::SyncTimer { batch, duration_us });
         }
     }
 
@@ -280,6 +305,7 @@ impl Node {
     fn execute_action(&mut self, now_ms: u64, action: Action) -> Result<(), MultiRaftError> {
         match action {
             Action::Send { to, envelopes } => self.send_envelopes(to, envelopes),
+            Action::Sync(batch) => self.request_sync(batch),
             Action::Answer { token, result } => self.finish_proposal(now_ms, token, result)?,
             Action::ReadReady { token, result } if self.supervisions.remove(&token) => {
                 if result.is_ok() {

@@ -170,6 +170,11 @@ impl World {
                     let event = Event::FetchTimeout { process, fetch };
                     self.queue.push(at + FETCH_TIMEOUT_US, event);
                 }
+                Outbound::SyncTimer { batch, duration_us } => {
+                    let inbound = Inbound::SyncEnded(batch);
+                    self.queue
+                        .push(at + duration_us, Event::ToSelf { process, inbound });
+                }
                 Outbound::ToSelf(inbound) => {
                     self.queue.push(at + 10, Event::ToSelf { process, inbound });
                 }

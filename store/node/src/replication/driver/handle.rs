@@ -4,14 +4,15 @@
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 pub(crate) use tidepool_basics::clock::now_ms;
 use tidepool_proto::{ChunkName, GroupId, NodeId};
 use tidepool_store_raft::{
-    Envelope, FetchId, GroupStatus, Input as RaftInput, Order, Page, PageRequest, Rejection,
+    BatchNo, Envelope, FetchId, GroupStatus, Input as RaftInput, Order, Page, PageRequest,
+    Rejection,
 };
 use tidepool_store_state_machine::{Command, Refusal, Reply};
 use tokio::sync::oneshot;
@@ -78,6 +79,8 @@ pub(super) enum Input {
         names: Vec<ChunkName>,
         deleted: oneshot::Sender<u64>,
     },
+    /// A sync of the log has ended.
+    Synced(Result<BatchNo, DbError>),
     /// Bodies could not be written. The node stops, as after a failed write of the log.
     Fail(DbError),
     Stop,
@@ -86,7 +89,7 @@ pub(super) enum Input {
 /// Sends requests to the driver. Clones reach the same driver.
 #[derive(Clone)]
 pub(crate) struct DriverHandle {
-    inputs: Sender<Input>,
+    inputs: Arc<Sender<Input>>,
     statuses: Arc<RwLock<Vec<GroupStatus>>>,
     published_at: Arc<Mutex<Instant>>,
 }
@@ -94,6 +97,8 @@ pub(crate) struct DriverHandle {
 /// The driver's end of the channel.
 pub(crate) struct DriverInputs {
     pub(super) inputs: Receiver<Input>,
+    /// It does not keep the channel open: the driver ends with its last handle.
+    pub(super) sender: Weak<Sender<Input>>,
     pub(super) statuses: Arc<RwLock<Vec<GroupStatus>>>,
     pub(super) published_at: Arc<Mutex<Instant>>,
 }
@@ -104,12 +109,13 @@ impl DriverHandle {
         let (sender, receiver) = channel();
         let statuses = Arc::new(RwLock::new(Vec::new()));
         let handle = DriverHandle {
-            inputs: sender,
+            inputs: Arc::new(sender),
             statuses: statuses.clone(),
             published_at: Arc::new(Mutex::new(Instant::now())),
         };
         let inputs = DriverInputs {
             inputs: receiver,
+            sender: Arc::downgrade(&handle.inputs),
             published_at: handle.published_at.clone(),
             statuses,
         };

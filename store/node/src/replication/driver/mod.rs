@@ -1,13 +1,14 @@
 //! Runs all raft groups of a node on one thread. Other threads reach it through [`DriverHandle`].
 //!
 //! The driver passes inputs to the raft core ([`tidepool_store_raft::MultiRaft`]), lets it persist
-//! and apply, and carries out its actions: messages, fetches and answers. All decisions are in the
-//! core.
+//! and apply, and carries out its actions: syncs, messages, fetches and answers. All decisions are
+//! in the core.
 //!
 //! A failed write stops the node, since the state of the disk is unknown then. A full disk does
 //! not: the core repeats the batch until there is space, see `docs/design/24-full-disk.md`.
 
 mod handle;
+mod log_syncs;
 mod readiness;
 mod snapshot_views;
 
@@ -21,8 +22,8 @@ use std::time::{Duration, Instant};
 
 use tidepool_proto::{GroupId, NodeId};
 use tidepool_store_raft::{
-    Action, BodyFetch, CallToken, Disk as _, DiskError, Envelope, FetchId, Input as RaftInput,
-    MultiRaft, Page, PageRequest, TICK_MS,
+    Action, BatchNo, BodyFetch, CallToken, Disk as _, DiskError, Envelope, FetchId,
+    Input as RaftInput, MultiRaft, Page, PageRequest, TICK_MS,
 };
 use tidepool_store_state_machine::Reply;
 use tokio::sync::{oneshot, watch};
@@ -34,6 +35,7 @@ use crate::replication::raft_storage::NodeDisk;
 use crate::stats::Counters;
 use crate::storage::db::{Db, DbError};
 use handle::{Answer, Input};
+use log_syncs::LogSyncs;
 use readiness::Readiness;
 use snapshot_views::SnapshotViews;
 
@@ -61,6 +63,7 @@ pub(crate) struct Driver<T> {
     db: Db,
     transport: T,
     views: SnapshotViews,
+    syncs: LogSyncs,
     inputs: DriverInputs,
     proposals: HashMap<CallToken, Answer<Reply>>,
     reads: HashMap<CallToken, Answer<()>>,
@@ -87,8 +90,15 @@ impl<T: Transport + 'static> Driver<T> {
     ) -> Result<(JoinHandle<()>, DriverFailure), std::io::Error> {
         let (failed, failure) = watch::channel(None);
         let db = core.disk().db.clone();
+        let sender = inputs.sender.clone();
+        let syncs = LogSyncs::start(db.clone(), move |progress| {
+            if let Some(sender) = sender.upgrade() {
+                let _ = sender.send(Input::Synced(progress));
+            }
+        })?;
         let mut driver = Driver {
             core,
+            syncs,
             views: SnapshotViews::new(db.clone(), rand::random()),
             db,
             transport,
@@ -122,13 +132,16 @@ impl<T: Transport + 'static> Driver<T> {
 
     fn run(&mut self) -> Result<(), StoreError> {
         let mut next_tick = Instant::now() + TICK;
-        self.persist_and_apply()?;
+        self.finish_writes()?;
         while !self.is_stopping {
             if !self.handle_inputs_until(next_tick)? {
                 return Ok(());
             }
             if let Some(why) = self.failure.take() {
                 return Err(StoreError::Stopped(why.to_string()));
+            }
+            if let Some(progress) = self.syncs.wait_if_late() {
+                self.handle_sync(progress)?;
             }
             let now = Instant::now();
             let is_tick = now >= next_tick;
@@ -151,12 +164,29 @@ impl<T: Transport + 'static> Driver<T> {
             }
         }
         // Finish the requests that were accepted before the stop, as far as possible.
-        self.persist_and_apply()?;
-        self.run_actions();
+        self.finish_writes()?;
         match self.db.flush_all() {
             Ok(()) | Err(DbError::Full(_)) => Ok(()),
             Err(e) => Err(StoreError::Stopped(e.to_string())),
         }
+    }
+
+    /// Persists and applies all that needs no further input.
+    fn finish_writes(&mut self) -> Result<(), StoreError> {
+        loop {
+            self.persist_and_apply()?;
+            self.run_actions();
+            match self.syncs.wait_for_all() {
+                Some(progress) => self.handle_sync(progress)?,
+                None => return Ok(()),
+            }
+        }
+    }
+
+    fn handle_sync(&mut self, progress: Result<BatchNo, DbError>) -> Result<(), StoreError> {
+        let durable = progress.map_err(|e| StoreError::Stopped(e.to_string()))?;
+        self.syncs.note_durable(durable);
+        Ok(self.core.handle(now_ms(), RaftInput::Synced(durable))?)
     }
 
     /// Waits for inputs and handles the ones that are there. Returns false if no sender is left.
@@ -255,6 +285,7 @@ impl<T: Transport + 'static> Driver<T> {
                 };
                 let _ = deleted.send(count as u64);
             }
+            Input::Synced(progress) => self.handle_sync(progress)?,
             Input::Fail(why) => self.failure = Some(why),
             Input::Stop => self.is_stopping = true,
         }
@@ -298,6 +329,7 @@ impl<T: Transport + 'static> Driver<T> {
         while let Some(action) = self.core.poll_action() {
             match action {
                 Action::Send { to, envelopes } => self.transport.send(to, envelopes),
+                Action::Sync(batch) => self.syncs.request(batch),
                 Action::Answer { token, result } => {
                     if let Some(answer) = self.proposals.remove(&token) {
                         let _ = answer.send(result.map_err(DriverError::from));

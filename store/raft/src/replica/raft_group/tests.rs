@@ -1,6 +1,6 @@
 //! Tests of [`RaftGroup`] alone: the tests persist its changes and carry its messages.
 
-use raft::eraftpb::{ConfChangeType, MessageType};
+use raft::eraftpb::ConfChangeType;
 
 use super::*;
 
@@ -47,9 +47,8 @@ fn process_ready(group: &mut RaftGroup, disk: &mut Disk) -> Vec<Message> {
         disk.log.entries.extend(persist.entries);
         disk.log.hard = persist.hard.unwrap_or(disk.log.hard.clone());
         out.extend(persist.messages);
-        out.extend(persist.messages_after);
-        let committed = group.handle_persisted().unwrap();
-        out.extend(group.take_late_messages());
+        let committed = group.handle_written(BatchNo(1)).unwrap();
+        out.extend(group.handle_synced(BatchNo(1)));
         for committed in committed {
             disk.log.applied = match committed {
                 Committed::Command { index, data, token } => {

@@ -11,9 +11,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::ebpf::host_writes::UpperRoot;
 use crate::ebpf::log_reader::LogReader;
+use crate::ebpf::members::MemberReader;
 use crate::ebpf::options::InspectorOptions;
 use crate::ebpf::probe_set::ProbeSet;
-use crate::ebpf::members::MemberReader;
 use crate::ebpf::probes::LoadedProbes;
 use crate::ebpf::records::{Counters, TaskRecord};
 use crate::ebpf::sandbox_table::{CellIndex, MAX_SANDBOXES};

@@ -41,6 +41,14 @@ thread_local! {
     static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
 }
 
+/// A chunk before its encoding.
+#[derive(Debug, Clone, Copy)]
+pub struct PlainChunk<'a> {
+    pub name: &'a ChunkName,
+    pub plain: &'a [u8],
+    pub links: &'a [ChunkName],
+}
+
 /// The secret of a dedup domain. It names chunks and derives the keys that seal them.
 #[derive(Clone, PartialEq, Eq)]
 pub struct DomainKey([u8; 32]);
@@ -105,6 +113,21 @@ impl DomainKey {
         links: &[ChunkName],
         seal_nonce: Option<[u8; 12]>,
     ) -> Vec<u8> {
+        let mut body = Vec::new();
+        let chunk = PlainChunk { name, plain, links };
+        self.encode_into(&mut body, chunk, seal_nonce, true);
+        body
+    }
+
+    /// As [`Self::encode`], but appends the body to `out`. Returns whether the payload is
+    /// compressed.
+    pub fn encode_into(
+        &self,
+        out: &mut Vec<u8>,
+        PlainChunk { name, plain, links }: PlainChunk<'_>,
+        seal_nonce: Option<[u8; 12]>,
+        tries_zstd: bool,
+    ) -> bool {
         assert!(
             plain.len() <= MAX_CHUNK_LEN && links.len() <= MAX_LINKS,
             "chunk of {} bytes and {} links",
@@ -114,7 +137,7 @@ impl DomainKey {
         let link_bytes: Vec<u8> = links.iter().flat_map(|l| l.0).collect();
         let mut flags = 0;
         // Saving an eighth pays for decompression at every later read.
-        let packed = compress(plain, &link_bytes).ok();
+        let packed = (tries_zstd.then(|| compress(plain, &link_bytes))).and_then(Result::ok);
         let packed = packed.filter(|packed| packed.len() < plain.len() - plain.len() / 8);
         if packed.is_some() {
             flags |= ZSTD;
@@ -136,23 +159,24 @@ impl DomainKey {
         if let Some(nonce) = seal_nonce {
             w.raw(&nonce);
         }
-        let mut body = w.into_bytes();
-        let head_len = body.len();
-        body.reserve_exact(payload.len() + TAG_LEN + CHECKSUM_LEN);
-        body.extend_from_slice(payload);
+        let head = w.into_bytes();
+        let start = out.len();
+        out.reserve(head.len() + payload.len() + TAG_LEN + CHECKSUM_LEN);
+        out.extend_from_slice(&head);
+        out.extend_from_slice(payload);
         if let Some(nonce) = seal_nonce {
             let aad = sealing_aad(name, flags, plain.len() as u32);
             let tag = self.cipher(name).seal_in_place_separate_tag(
                 Nonce::assume_unique_for_key(nonce),
                 Aad::from(aad),
-                &mut body[head_len..],
+                &mut out[start + head.len()..],
             );
             let tag = tag.expect("a chunk is far below the cipher's limit");
-            body.extend_from_slice(tag.as_ref());
+            out.extend_from_slice(tag.as_ref());
         }
-        let sum = blake3::hash(&body);
-        body.extend_from_slice(&sum.as_bytes()[..CHECKSUM_LEN]);
-        body
+        let sum = blake3::hash(&out[start..]);
+        out.extend_from_slice(&sum.as_bytes()[..CHECKSUM_LEN]);
+        packed.is_some()
     }
 
     /// Returns the plaintext of `body`, which must be the body of `name`.
@@ -224,6 +248,13 @@ fn compress(plain: &[u8], link_bytes: &[u8]) -> std::io::Result<Vec<u8>> {
     let payload = compressor.compress(plain)?;
     COMPRESSOR.set(Some(compressor));
     Ok(payload)
+}
+
+/// Guesses from a sixteenth of a plaintext, taken at four places, whether zstd would shrink it.
+pub fn looks_compressible(plain: &[u8]) -> bool {
+    let quarters = plain.chunks(plain.len().div_ceil(4).max(1));
+    let sample = Vec::from_iter(quarters.map(|quarter| &quarter[..quarter.len() / 16])).concat();
+    compress(&sample, &[]).is_ok_and(|packed| packed.len() < sample.len() - sample.len() / 16)
 }
 
 fn decompress(payload: &[u8], link_bytes: &[u8], len: usize) -> std::io::Result<Vec<u8>> {

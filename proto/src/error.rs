@@ -78,6 +78,10 @@ pub enum RefusalReason {
     HostClosed = 2,
     /// Another machine renews the lease of the host that registers.
     IdTaken = 3,
+    /// The reservations of a team are in the other of their two forms.
+    OtherReservations = 4,
+    /// A reservation would exceed a quota.
+    BeyondQuota = 5,
 }
 
 impl RefusalReason {
@@ -87,7 +91,13 @@ impl RefusalReason {
     }
 
     pub fn decode(number: u32) -> Option<Self> {
-        let all = [Self::NameTaken, Self::HostClosed, Self::IdTaken];
+        let all = [
+            Self::NameTaken,
+            Self::HostClosed,
+            Self::IdTaken,
+            Self::OtherReservations,
+            Self::BeyondQuota,
+        ];
         all.into_iter().find(|reason| *reason as u32 == number)
     }
 }

@@ -30,6 +30,8 @@ pub enum Feature {
     Mending,
     /// The expiry of sleeping sandboxes, snapshots and templates.
     IdleExpiry,
+    /// Reservations of teams that the store itself sums up.
+    Reservations,
 }
 
 impl Feature {
@@ -49,6 +51,7 @@ impl Feature {
         Feature::TeamRules,
         Feature::Mending,
         Feature::IdleExpiry,
+        Feature::Reservations,
     ];
 
     /// Returns the name in messages and files. It never changes.
@@ -67,6 +70,7 @@ impl Feature {
             Feature::TeamRules => "team-rules",
             Feature::Mending => "mending",
             Feature::IdleExpiry => "idle-expiry",
+            Feature::Reservations => "reservations",
         }
     }
 

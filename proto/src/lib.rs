@@ -52,6 +52,7 @@ mod messages;
 pub mod needs;
 pub mod placement;
 pub mod recipe;
+pub mod reservations;
 pub mod sealed;
 pub mod size;
 pub mod teams;

@@ -24,7 +24,10 @@ pub const BUILT_IN: &[&str] = &[
     CONTAINER_SETTINGS,
     OWN_ID,
     WATCH,
+    RESERVATIONS,
 ];
+/// The host can leave the sum of a team's reservations to the store.
+pub const RESERVATIONS: &str = "tidepool.reservations";
 /// The host can watch both the times to live and the time-outs of the E2B API for its domain.
 pub const WATCH: &str = "tidepool.watch";
 /// The host's runs name its machine, and it takes a new id if another machine has its id.

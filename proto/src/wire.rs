@@ -6,8 +6,8 @@
 mod frames;
 
 pub use frames::{
-    array, decode, frame, frame_bodies, frame_len, join_bodies, join_names, split_bodies,
-    split_names,
+    array, decode, frame, frame_bodies, frame_len, frame_request, join_bodies, join_names,
+    split_bodies, split_names,
 };
 
 use crate::error::ErrorKind;

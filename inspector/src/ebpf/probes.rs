@@ -290,7 +290,9 @@ impl LoadedProbes {
 /// Returns a handle of an iterator for use outside the registry's lock.
 fn share_iterator(ebpf: &mut Ebpf, name: &str) -> Result<ProgramFd, InspectorError> {
     let program = get_program::<Iter>(ebpf, name)?.fd();
-    let shared = program.map_err(io::Error::other).and_then(ProgramFd::try_clone);
+    let shared = program
+        .map_err(io::Error::other)
+        .and_then(ProgramFd::try_clone);
     shared.map_err(|e| InspectorError::kernel("cannot use an iterator over tasks", e))
 }
 

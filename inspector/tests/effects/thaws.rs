@@ -149,7 +149,10 @@ pub(crate) fn waiting_threads_have_not_run_after_a_thaw() -> Result<()> {
         }
         // A thread that gets a command has run.
         freezer.freeze()?;
+        let readings = watched.inspector.quick_readings();
         let watch = watched.inspector.watch_thaw(watched.slot)?;
+        let is_quick = watched.inspector.quick_readings() > readings;
+        ensure!(is_quick, "the watch has walked all tasks of the host");
         watched.sandbox.send("nothing")?;
         freezer.thaw()?;
         watched.sandbox.finish("nothing")?;

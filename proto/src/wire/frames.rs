@@ -4,7 +4,7 @@
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 
-use super::{MAX_FRAME, MAX_NAMES, WireError};
+use super::{MAX_FRAME, MAX_NAMES, Request, WireError};
 use crate::ids::ChunkName;
 
 /// Encodes a message as a frame: its length as a little-endian `u32`, then its protobuf bytes.
@@ -63,6 +63,32 @@ pub fn frame_bodies(bodies: Vec<Bytes>) -> Result<Vec<Bytes>, WireError> {
     pieces.push(head.freeze());
     pieces.extend(bodies);
     Ok(pieces)
+}
+
+/// Encodes a request as a frame in pieces. `bodies` are those of a `request::Put`, whose own field
+/// for them is empty. No body is copied.
+pub fn frame_request(request: &Request, bodies: &[Bytes]) -> Result<Vec<Bytes>, WireError> {
+    use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
+    // The protobuf tags of `request::Op::Put` and of its field `bodies`.
+    const OP_TAG: u32 = 3;
+    const BODIES_TAG: u32 = 5;
+    if bodies.is_empty() {
+        return Ok(vec![frame(request)?]);
+    }
+    let total: u64 = bodies.iter().map(|b| b.len() as u64).sum();
+    let mut head = vec![0; 4];
+    head.extend(request.encode_to_vec());
+    // Protobuf merges a second `Put` into the first one.
+    encode_key(OP_TAG, WireType::LengthDelimited, &mut head);
+    encode_varint(1 + encoded_len_varint(total) as u64 + total, &mut head);
+    encode_key(BODIES_TAG, WireType::LengthDelimited, &mut head);
+    encode_varint(total, &mut head);
+    let len = head.len() as u64 - 4 + total;
+    if len > MAX_FRAME as u64 {
+        return Err(WireError::TooLong { len });
+    }
+    head[..4].copy_from_slice(&(len as u32).to_le_bytes());
+    Ok([&[head.into()], bodies].concat())
 }
 
 /// Returns the length of a message from the first bytes of its frame.
@@ -155,7 +181,7 @@ pub fn split_bodies(lens: &[u8], mut all: Bytes) -> Result<Vec<Bytes>, WireError
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Request, Response, request, response};
+    use super::super::{Response, request, response};
     use super::*;
 
     #[test]
@@ -189,6 +215,30 @@ mod tests {
         );
         assert_eq!(decode::<Request>(bytes.slice(4..)).unwrap(), ok);
         assert!(decode::<Request>(Bytes::from_static(b"\xff\xff\xff")).is_err());
+    }
+
+    #[test]
+    fn put_in_pieces_decodes_to_the_whole_put() {
+        let pieces = [vec![1; 3], vec![], vec![7; 70_000]].map(Bytes::from);
+        let (lens, all) = join_bodies(pieces.iter());
+        let build = |bodies| Request {
+            relays: 2,
+            ..Request::from(request::Op::Put(request::Put {
+                lens: lens.clone(),
+                bodies,
+                follows_splits: true,
+                ..request::Put::default()
+            }))
+        };
+        let frame = Bytes::from(
+            frame_request(&build(Bytes::new()), &pieces)
+                .unwrap()
+                .concat(),
+        );
+        assert_eq!(frame[..4], (frame.len() as u32 - 4).to_le_bytes());
+        assert!(decode::<Request>(frame.slice(4..)).unwrap() == build(all));
+        let much = vec![Bytes::from(vec![1; 1 << 20]); 17];
+        assert!(frame_request(&build(Bytes::new()), &much).is_err());
     }
 
     #[test]

@@ -1,11 +1,11 @@
-//! The arithmetic of a team's quotas. Hosts keep both values in the store, and replace them only
-//! if they are unchanged: see `docs/design/82-teams.md`.
+//! The arithmetic of a team's quotas. See `docs/design/82-teams.md`.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::teams::{TeamSettings, TeamUsage};
+pub use tidepool_proto::reservations::Reservation;
 
 /// So many reservations fit one row of the store.
 pub const MAX_RESERVATIONS: u64 = 3000;
@@ -16,24 +16,15 @@ pub const DEFAULT_CPU_MILLIS: u32 = 1000;
 pub const GRACE_MS: u64 = 60_000;
 const MINUTE_US: u64 = 60_000_000;
 
-/// The part of its team's quotas that one sandbox or build takes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reservation {
-    #[serde(rename = "c")]
-    cpu_millis: u32,
-    #[serde(rename = "m")]
-    memory_bytes: u64,
-    #[serde(rename = "t")]
-    since_ms: u64,
-}
-
-impl Reservation {
-    pub fn new(cpu_millis: Option<u32>, memory_bytes: Option<u64>, now_ms: u64) -> Self {
-        Self {
-            cpu_millis: cpu_millis.unwrap_or(DEFAULT_CPU_MILLIS),
-            memory_bytes: memory_bytes.unwrap_or(0),
-            since_ms: now_ms,
-        }
+pub fn build_reservation(
+    cpu_millis: Option<u32>,
+    memory_bytes: Option<u64>,
+    now_ms: u64,
+) -> Reservation {
+    Reservation {
+        cpu_millis: cpu_millis.unwrap_or(DEFAULT_CPU_MILLIS),
+        memory_bytes: memory_bytes.unwrap_or(0),
+        since_ms: now_ms,
     }
 }
 
@@ -86,10 +77,7 @@ impl Reservations {
         team: &TeamSettings,
     ) -> Result<(), Excess> {
         let old = self.0.insert(id, new);
-        let covers = |old: Reservation| {
-            old.cpu_millis >= new.cpu_millis && old.memory_bytes >= new.memory_bytes
-        };
-        if old.is_some_and(covers) {
+        if old.is_some_and(|old| old.covers(new)) {
             return Ok(());
         }
         self.check(team).inspect_err(|_| {
@@ -231,7 +219,7 @@ mod tests {
             ..TeamSettings::default()
         };
         let (mut all, [a, b]) = (Reservations::default(), [1, 2].map(|n| SandboxId([n; 16])));
-        let of = |memory, now_ms| Reservation::new(None, Some(memory), now_ms);
+        let of = |memory, now_ms| build_reservation(None, Some(memory), now_ms);
         all.add(a, of(6, 0), &team).unwrap();
         assert!(all.add(b, of(u64::MAX, 0), &team).is_err());
         all.add(b, of(4, 0), &team).unwrap();

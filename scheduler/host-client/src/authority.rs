@@ -37,7 +37,7 @@ pub(crate) fn trust_anybody() -> Arc<ClientConfig> {
 
 /// Returns a configuration that trusts only the authority with this digest.
 pub(crate) async fn fetch_authority(
-    host: Connection,
+    mut host: Connection,
     digest: [u8; 16],
 ) -> Result<Arc<ClientConfig>> {
     let request = calls::read_authority()

@@ -173,6 +173,14 @@ impl HostClient {
         (call.read)(response, &mut on_progress).await
     }
 
+    /// As [`Self::ask`], on a connection that the caller keeps. Drop that connection after an error.
+    pub async fn ask_on<T>(&self, connection: &mut Connection, call: &Call<T>) -> Result<T> {
+        let body = box_body(Full::new(call.route.body.clone()));
+        connection.headers = self.list_headers();
+        let response = connection.exchange(call.route.build_request(body)?).await?;
+        (call.read)(check_status(response).await?, &mut |_| {}).await
+    }
+
     /// Starts a long request, for a caller that reads its events at its own pace.
     pub async fn start<T: DeserializeOwned>(&self, call: &Call<T>) -> Result<Events<Event<T>>> {
         Ok(Events::new(stream_bytes(
@@ -222,11 +230,7 @@ impl HostClient {
                     if let Some(tell) = self.on_spare.as_ref().filter(|_| is_spare && is_new) {
                         tell(&self.endpoints[i]);
                     }
-                    connection.headers = self.headers.clone();
-                    if self.is_peer {
-                        let mark = HeaderValue::from_static("1");
-                        connection.headers.insert(FORWARDED, mark);
-                    }
+                    connection.headers = self.list_headers();
                     return Ok(connection);
                 }
                 Err(_) if is_spare || matches!(failure, ClientError::CertificateRefused(_)) => {}
@@ -234,6 +238,14 @@ impl HostClient {
             }
         }
         Err(failure)
+    }
+
+    fn list_headers(&self) -> HeaderMap {
+        let mut headers = self.headers.clone();
+        if self.is_peer {
+            headers.insert(FORWARDED, HeaderValue::from_static("1"));
+        }
+        headers
     }
 
     async fn connect_by_detour(&self, detour: Detour, limit: Duration) -> Result<Connection> {

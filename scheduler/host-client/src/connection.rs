@@ -1,4 +1,4 @@
-//! One HTTP/1.1 connection, which carries one request.
+//! One HTTP/1.1 connection, which carries one request at a time.
 
 use std::error::Error;
 use std::io;
@@ -34,11 +34,11 @@ trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for S {}
 
-/// A connection to an HTTP server, on which nothing is sent yet.
+/// A connection to an HTTP server, on which no request is under way.
 pub struct Connection {
     sender: SendRequest<RequestBody>,
     driver: JoinHandle<hyper::Result<()>>,
-    /// Set in each request.
+    /// Set in the next request.
     pub(crate) headers: HeaderMap,
 }
 
@@ -64,7 +64,7 @@ impl Connection {
             let (sender, connection) = shaken.map_err(|e| describe_break(&e))?;
             Ok(Self {
                 sender,
-                // This task ends with the response.
+                // This task ends with the last response.
                 driver: tokio::spawn(connection.with_upgrades()),
                 headers: HeaderMap::new(),
             })
@@ -73,7 +73,7 @@ impl Connection {
 
     /// Passes on a request that a server has received, and returns the response with any status.
     /// After a protocol upgrade, bytes flow between the two connections until they end.
-    pub async fn relay<B>(self, mut request: Request<B>) -> Result<Response<Incoming>>
+    pub async fn relay<B>(mut self, mut request: Request<B>) -> Result<Response<Incoming>>
     where
         B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
@@ -85,12 +85,21 @@ impl Connection {
         Ok(response)
     }
 
+    /// Waits until the last response has been read. Returns false if the connection has closed.
+    pub async fn wait_until_free(&mut self) -> bool {
+        self.sender.ready().await.is_ok()
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+
     pub(crate) async fn exchange(
-        mut self,
+        &mut self,
         mut request: Request<RequestBody>,
     ) -> Result<Response<Incoming>> {
         let headers = request.headers_mut();
-        headers.extend(self.headers);
+        headers.extend(std::mem::take(&mut self.headers));
         // HTTP/1.1 requires a Host header. Its value does not matter to a daemon.
         let host = headers.entry(HOST);
         host.or_insert(HeaderValue::from_static("tidepool"));
@@ -101,7 +110,7 @@ impl Connection {
         // In TLS 1.3 a server refuses a certificate after the client's handshake has ended. If that
         // comes before the request is written, only the driver gets the reason.
         if (error.is_canceled() || error.is_closed())
-            && let Ok(Ok(Err(cause))) = tokio::time::timeout(CAUSE_TIME, self.driver).await
+            && let Ok(Ok(Err(cause))) = tokio::time::timeout(CAUSE_TIME, &mut self.driver).await
         {
             return Err(describe_break(&cause));
         }

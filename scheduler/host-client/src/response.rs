@@ -54,22 +54,29 @@ impl<T: DeserializeOwned> Events<T> {
     /// reader stops, or has no end.
     pub async fn next_event(&mut self) -> Result<T> {
         loop {
-            let line = match self.lines.next().await {
-                Some(Ok(line)) if line.trim_ascii().is_empty() => continue,
-                Some(Ok(line)) => line,
-                Some(Err(LinesCodecError::Io(e))) => return Err(ClientError::Lost(e.to_string())),
-                Some(Err(LinesCodecError::MaxLineLengthExceeded)) => {
-                    return Err(describe_excess("a line", MAX_LINE));
-                }
-                None => return Err(ClientError::Lost("it closed before the result".into())),
-            };
-            return serde_json::from_str(&line).map_err(|e| {
-                if e.is_eof() {
-                    return ClientError::Lost("it closed in the middle of an answer".into());
-                }
-                describe_malformed(line.as_bytes(), &e)
-            });
+            if let Some(event) = self.next_line().await? {
+                return Ok(event);
+            }
         }
+    }
+
+    /// As [`Self::next_event`], but returns `None` for an empty line, which is a keep-alive.
+    pub async fn next_line(&mut self) -> Result<Option<T>> {
+        let line = match self.lines.next().await {
+            Some(Ok(line)) if line.trim_ascii().is_empty() => return Ok(None),
+            Some(Ok(line)) => line,
+            Some(Err(LinesCodecError::Io(e))) => return Err(ClientError::Lost(e.to_string())),
+            Some(Err(LinesCodecError::MaxLineLengthExceeded)) => {
+                return Err(describe_excess("a line", MAX_LINE));
+            }
+            None => return Err(ClientError::Lost("it closed before the result".into())),
+        };
+        serde_json::from_str(&line).map(Some).map_err(|e| {
+            if e.is_eof() {
+                return ClientError::Lost("it closed in the middle of an answer".into());
+            }
+            describe_malformed(line.as_bytes(), &e)
+        })
     }
 }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use tidepool_proto::api::backup::{BackupProblem, RestoreBackup, RestoredBackup, SandboxInBackup};
 use tidepool_proto::api::store::RunGc;
 use tidepool_proto::history::{HistoryRow, MAX_IMPORT_BYTES, decode_rows, encode_rows, list_roots};
+use tidepool_proto::reservations::SEALED_ROWS;
 use tidepool_proto::volume::{BLOCKED_NAME_MS, VolumeRecord, find_volume_name};
 use tidepool_proto::wire::request::{ImportHistory, ImportSandbox, WriteRow};
 use tidepool_proto::{ChunkName, DomainKey, Epoch, ErrorKind, TreeId};
@@ -210,7 +211,8 @@ impl Restorer<'_> {
 
     async fn restore_domain_rows(&self, rows: &[SavedRow]) -> Result<()> {
         let store = &self.destination.store;
-        for saved in rows {
+        // Each restored sandbox reserves its part of a quota when it starts.
+        for saved in rows.iter().filter(|row| !row.key.starts_with(SEALED_ROWS)) {
             let row = (self.destination.adapt_row)(self.read_row(saved).await?)?;
             if store.read_row(None, &row.key).await?.is_none() {
                 store.write_row(None, row).await?;

@@ -61,3 +61,4 @@ pub use connection::{frame, transport};
 pub use error::ClientError;
 pub use identity::{ClientIdentity, IdentityError};
 pub use records::{Commit, Pinned, PutStats, SandboxRecord, StoreStatus};
+pub use routing::own_node::{OwnNode, OwnPut};

@@ -61,7 +61,6 @@
 //! ```
 
 mod api;
-mod body_reader;
 mod clock;
 mod config;
 mod context;
@@ -70,6 +69,7 @@ mod maintenance;
 mod membership;
 pub mod monitor;
 mod node;
+mod own_bodies;
 mod refounding;
 mod replication;
 mod request_error;
@@ -79,7 +79,6 @@ mod stats;
 mod storage;
 mod upkeep_options;
 
-pub use body_reader::BodyReader;
 pub use config::NodeConfig;
 pub use error::StoreError;
 pub use maintenance::gc;
@@ -91,6 +90,7 @@ pub use membership::join::Token;
 pub use membership::renewal::HostIssuer;
 pub use membership::secret::StoreSecret;
 pub use node::Node;
+pub use own_bodies::OwnBodies;
 pub use refounding::{RefoundOrder, RefoundOutcome, refound};
 pub use stats::NodeStats;
 pub use storage::bodies::{NoPeers, PeerBodies};

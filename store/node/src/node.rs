@@ -20,7 +20,6 @@ use tidepool_store_state_machine::ShardMap;
 use tokio::task::JoinSet;
 
 use crate::api::{Api, events};
-use crate::body_reader::BodyReader;
 use crate::clock::Clock;
 use crate::config::NodeConfig;
 use crate::context::NodeContext;
@@ -40,6 +39,7 @@ use crate::membership::pki::Pki;
 use crate::membership::renewal::{HostIssuer, Renewal, peer_tls_config};
 use crate::membership::{cluster, discovery, features, join, removal, supervisor};
 use crate::monitor::NodeMonitor;
+use crate::own_bodies::OwnBodies;
 use crate::replication::driver::{Driver, DriverFailure, DriverHandle};
 use crate::replication::peers::{ClusterBodies, IncomingPushes, PeerInbox, PeerTransport, Peers};
 use crate::replication::raft_log;
@@ -275,8 +275,8 @@ impl Node {
         self.monitor.clone()
     }
 
-    pub fn body_reader(&self) -> BodyReader {
-        BodyReader(Arc::downgrade(&self.context))
+    pub fn own_bodies(&self) -> OwnBodies {
+        OwnBodies(Arc::downgrade(&self.context))
     }
 
     pub fn stats(&self) -> NodeStats {

@@ -8,7 +8,7 @@ use crate::command::{Command, op::Op};
 use crate::handlers::certificates::{forget_certificate, put_certificate};
 use crate::handlers::{
     HandlerResult, assignments, checkpoints, chunks, dead_nodes, events, expiry, gc, hosts, images,
-    imports, names, nodes, retention_rules, rows, sandboxes, splits,
+    imports, names, nodes, reservations, retention_rules, rows, sandboxes, splits,
 };
 use crate::kv::{KvRead, Write};
 use crate::refusal::Refusal;
@@ -78,6 +78,7 @@ fn run_handler(kind: GroupKind, state: &dyn KvRead, command: &Command) -> Handle
         (Shard, Op::ImportHistory(c)) => imports::import_history(state, c, scope),
         (Shard, Op::WriteRow(c)) => rows::write_sandbox_row(state, c, scope),
         (Meta, Op::WriteRow(c)) => rows::write_domain_row(state, c, scope),
+        (Meta, Op::ChangeReservations(c)) => reservations::change_reservations(state, c, scope),
 
         (Shard, Op::KeepCheckpoint(c)) => checkpoints::keep_checkpoint(state, c),
         (Shard, Op::RemoveCheckpoints(c)) => checkpoints::remove_checkpoints(state, c),

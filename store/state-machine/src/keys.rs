@@ -285,6 +285,21 @@ pub fn row_attachment(owner: &[u8], key: &str) -> Vec<u8> {
     [owner, b"a", key.as_bytes()].concat()
 }
 
+/// The prefix of a team's reservations. `owner` is the prefix of its domain.
+pub fn of_reservations(owner: &[u8], team: &str) -> Vec<u8> {
+    [owner, b"q", team.as_bytes(), b"\0"].concat()
+}
+
+/// → one item of `tidepool_proto::reservations`.
+pub fn reservation(owner: &[u8], team: &str, id: &SandboxId) -> Vec<u8> {
+    [&of_reservations(owner, team), &id.0[..]].concat()
+}
+
+/// → the sums of a team's reservations, while it has any.
+pub fn reserved_sums(owner: &[u8], team: &str) -> Vec<u8> {
+    [owner, b"s", team.as_bytes()].concat()
+}
+
 pub fn certificate(serial: &Serial) -> Vec<u8> {
     key(Table::Certificate, &[&serial.0])
 }

@@ -8,5 +8,6 @@ mod hosts;
 mod mending;
 mod model;
 mod placement;
+mod reservations;
 mod retention;
 mod splits;

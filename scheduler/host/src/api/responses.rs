@@ -1,6 +1,7 @@
 //! The forms of the API's answers: errors, empty objects, and lines of JSON for long requests.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
@@ -85,6 +86,29 @@ pub(super) fn stream_events<T: Serialize + Send + 'static>(events: mpsc::Receive
         let line = encode_line(&events.recv().await?);
         Some((Ok::<_, Infallible>(line), events))
     });
+    let headers = [(header::CONTENT_TYPE, LINES)];
+    (headers, Body::from_stream(lines)).into_response()
+}
+
+/// As [`stream_events`]. After each `pause` without an event, sends an empty line if `is_alive`.
+pub(super) fn stream_with_keep_alives<T: Serialize + Send + 'static>(
+    events: mpsc::Receiver<T>,
+    pause: Duration,
+    is_alive: impl Fn() -> bool + Send + Sync + 'static,
+) -> Response {
+    let lines = futures::stream::unfold(
+        (events, is_alive),
+        move |(mut events, is_alive)| async move {
+            let line = loop {
+                match tokio::time::timeout(pause, events.recv()).await {
+                    Ok(event) => break encode_line(&event?),
+                    Err(_) if is_alive() => break Bytes::from_static(b"\n"),
+                    Err(_) => {}
+                }
+            };
+            Some((Ok::<_, Infallible>(line), (events, is_alive)))
+        },
+    );
     let headers = [(header::CONTENT_TYPE, LINES)];
     (headers, Body::from_stream(lines)).into_response()
 }

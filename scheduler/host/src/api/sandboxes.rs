@@ -26,9 +26,11 @@ use super::actor::Actor;
 use super::creation;
 use super::handles::read_owner;
 use super::labels::OperatorClient;
-use super::responses::{BYTES, Done, LINES, MAX_CREATION, stream_events, stream_work};
+use super::responses::{
+    BYTES, Done, LINES, MAX_CREATION, stream_events, stream_with_keep_alives, stream_work,
+};
 use super::strict::Checked;
-use crate::cluster::exec::ExecRelay;
+use crate::cluster::exec::{ExecRelay, KEEP_ALIVE};
 use crate::cluster::prefetch;
 use crate::cluster::search::{ask_chosen, find_other_host, find_working_host};
 use crate::error::{HostError, Result};
@@ -351,7 +353,11 @@ async fn run_exec(
         if let Some(owner) = read_owner(&headers) {
             check_owner(&host, &sandbox, &owner).await?;
         }
-        tasks::spawn(exec::run_exec(host, sandbox, request, tx));
+        tasks::spawn(exec::run_exec(host.clone(), sandbox.clone(), request, tx));
+        if let Some(membership) = host.membership.clone() {
+            let runs_here = move || membership.has_lease() && sandbox.state() != SandboxState::Dead;
+            return Ok(stream_with_keep_alives(rx, KEEP_ALIVE, runs_here));
+        }
     } else {
         let relay = ExecRelay::new(host, name, request, tx);
         tasks::spawn(relay.for_owner(read_owner(&headers)).run());

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tidepool_basics::tasks;
-use tidepool_host_client::{OWNER, calls};
-use tidepool_proto::api::{ExecEvent, ExecRequest, Incident, Incidents};
+use tidepool_host_client::{Connection, Events, OWNER, calls};
+use tidepool_proto::api::{ExecEvent, ExecRequest, Incident, Incidents, SandboxState};
 use tidepool_proto::exec_output::OutputRelay;
 use tidepool_proto::{ErrorKind, ErrorReason};
 use tokio::sync::mpsc;
@@ -20,17 +20,22 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::locator::{Location, RemoteSandbox, blames_request};
 use crate::membership::Membership;
+use crate::membership::kept::Kept;
 use crate::operations::exec::run_exec;
 use crate::operations::masks::add_to_mask;
 use crate::operations::owners::check_owner;
-use crate::progress::{QUEUED_EVENTS, Reporter};
+use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::Sandbox;
 
 /// How long a command waits for a host that can run its sandbox.
 const FAILOVER_TIME: Duration = Duration::from_secs(5 * 60);
 const RETRY: Duration = Duration::from_millis(20);
+/// The host of a sandbox tells the relay of a silent command this often that it has the sandbox.
+pub(crate) const KEEP_ALIVE: Duration = Duration::from_millis(750);
 /// After so much silence, the store is asked whether the sandbox is still there.
-const SILENCE: Duration = Duration::from_secs(1);
+const SILENCE: Duration = Duration::from_millis(1250);
+/// The same before the first response from a kept location, whose host may be long dead.
+const SILENCE_OF_KEPT: Duration = Duration::from_millis(200);
 
 /// A command on its way to its sandbox.
 pub(crate) struct ExecRelay {
@@ -41,6 +46,7 @@ pub(crate) struct ExecRelay {
     output: OutputRelay,
     /// The owner that the client knows.
     owner: Option<String>,
+    has_started: bool,
 }
 
 /// The outcome of one attempt to run the command. Final errors are returned as `Err` instead.
@@ -67,6 +73,7 @@ impl ExecRelay {
             tx,
             output: OutputRelay::default(),
             owner: None,
+            has_started: false,
         }
     }
 
@@ -104,6 +111,9 @@ impl ExecRelay {
 
     /// Finds the sandbox and runs the command there.
     async fn try_once(&mut self) -> Result<Attempt> {
+        if let Some(attempt) = self.try_kept_location().await? {
+            return Ok(attempt);
+        }
         let location = match self.host.locator().locate_sandbox(&self.sandbox).await {
             Err(e) if e.kind == ErrorKind::Unavailable => return Ok(Attempt::Refused(e)),
             location => location?,
@@ -111,9 +121,40 @@ impl ExecRelay {
         let host = self.host.clone();
         match (location, &host.membership) {
             (Location::Here(sandbox), _) => self.run_here(sandbox).await,
-            (Location::At(remote), Some(membership)) => self.run_there(membership, &remote).await,
+            (Location::At(remote), Some(membership)) => {
+                self.run_there(membership, &remote, SILENCE).await
+            }
             (Location::At(_), None) => Err(HostError::failed("this host is in no cluster")),
             (elsewhere, _) => self.judge_error(elsewhere.describe(&self.sandbox), false),
+        }
+    }
+
+    /// Runs the command where the last one ran. Returns `None` if the store has to be asked.
+    async fn try_kept_location(&mut self) -> Result<Option<Attempt>> {
+        let host = self.host.clone();
+        let Some(membership) = host.membership.as_ref().filter(|own| own.has_lease()) else {
+            return Ok(None);
+        };
+        let known = host.sandboxes.find(&self.sandbox).ok();
+        let Some(id) = known
+            .filter(|s| s.state() == SandboxState::Dead)
+            .map(|s| s.id)
+        else {
+            return Ok(None);
+        };
+        let Some(addr) = membership.peers.kept.find_location(id) else {
+            return Ok(None);
+        };
+        let remote = RemoteSandbox { id, addr };
+        let attempt = self.run_there(membership, &remote, SILENCE_OF_KEPT).await;
+        if !matches!(attempt, Ok(Attempt::Done)) {
+            membership.peers.kept.drop_location(id);
+        }
+        match attempt {
+            Ok(Attempt::Refused(_)) => Ok(None),
+            // Another sandbox may have the name by now.
+            Err(e) if e.kind == ErrorKind::NotFound && !self.has_started => Ok(None),
+            attempt => attempt.map(Some),
         }
     }
 
@@ -149,16 +190,16 @@ impl ExecRelay {
         &mut self,
         membership: &Membership,
         remote: &RemoteSandbox,
+        patience: Duration,
     ) -> Result<Attempt> {
         let call = calls::run_exec(&remote.id.to_string(), &self.request);
         let headers = Vec::from_iter(self.owner.as_deref().map(|owner| (OWNER, owner)));
-        let report = Reporter::silent();
         let response = tokio::select! {
-            response = membership.peers.follow(remote.addr, call, &headers, &report) => response,
+            response = membership.peers.ask_and_keep(remote.addr, &call, &headers) => response,
             // A host whose disk hangs may take the request and never respond.
-            moved = wait_for_departure(&self.host, remote) => Err(moved),
+            moved = wait_for_departure(&self.host, remote, patience) => Err(moved),
         };
-        let mut events = match response {
+        let (mut events, connection) = match response {
             // The host does not answer, or has not started the sandbox yet.
             Err(e) if e.kind == ErrorKind::Unavailable => {
                 membership.peers.links.check_hope(remote.addr)?;
@@ -169,7 +210,10 @@ impl ExecRelay {
         let mut started = false;
         loop {
             let event = tokio::select! {
-                event = events.next_event() => Some(event),
+                line = events.next_line() => match line.transpose() {
+                    None => continue,
+                    event => event,
+                },
                 () = self.tx.closed() => return Ok(Attempt::Done),
                 () = tokio::time::sleep(SILENCE) => {
                     match self.host.locator().is_still_there(remote).await {
@@ -182,6 +226,13 @@ impl ExecRelay {
             let error = match event {
                 Some(Ok(ExecEvent::Error { error })) => {
                     self.complete_reason(error.into(), remote).await
+                }
+                Some(Ok(event @ ExecEvent::Exit { .. })) => {
+                    let kept = membership.peers.kept.clone();
+                    kept.keep_location(remote.id, remote.addr);
+                    tasks::spawn(keep_connection(kept, remote.addr, events, connection));
+                    self.pass_on(event).await;
+                    return Ok(Attempt::Done);
                 }
                 Some(Ok(event)) => {
                     started |= matches!(event, ExecEvent::Started { .. });
@@ -203,6 +254,7 @@ impl ExecRelay {
     /// Passes an event to the client. Returns whether to stop: it was the last, or nobody listens.
     async fn pass_on(&mut self, event: ExecEvent) -> bool {
         let is_last = matches!(event, ExecEvent::Exit { .. });
+        self.has_started |= matches!(event, ExecEvent::Started { .. });
         let mut events = self.output.pass(event);
         if let Some(incident) = self.output.find_second_run()
             && let Some(ExecEvent::Exit { turn, .. }) = events.last_mut()
@@ -243,7 +295,7 @@ impl ExecRelay {
                 let call = calls::add_to_mask(&remote.id.to_string(), &incident);
                 tokio::select! {
                     mask = membership.peers.ask(remote.addr, call) => mask,
-                    moved = wait_for_departure(host, &remote) => Err(moved),
+                    moved = wait_for_departure(host, &remote, SILENCE) => Err(moved),
                 }
             }
             (elsewhere, _) => Err(elsewhere.describe(&self.sandbox)),
@@ -278,11 +330,26 @@ impl ExecRelay {
 }
 
 /// Waits until a sandbox has left the host at which it was found.
-async fn wait_for_departure(host: &Host, remote: &RemoteSandbox) -> HostError {
+async fn wait_for_departure(host: &Host, remote: &RemoteSandbox, mut pause: Duration) -> HostError {
     loop {
-        tokio::time::sleep(SILENCE).await;
+        tokio::time::sleep(std::mem::replace(&mut pause, SILENCE)).await;
         if let Ok(false) = host.locator().is_still_there(remote).await {
             return HostError::unavailable(ErrorReason::Moved, "its host did not respond");
         }
+    }
+}
+
+/// Keeps a connection for the next command, once the response to this command has ended.
+async fn keep_connection(
+    kept: Arc<Kept>,
+    addr: std::net::SocketAddr,
+    mut events: Events<ExecEvent>,
+    mut connection: Connection,
+) {
+    let is_free = tokio::time::timeout(SILENCE, async {
+        events.next_event().await.is_err() && connection.wait_until_free().await
+    });
+    if is_free.await == Ok(true) {
+        kept.keep_connection(addr, connection);
     }
 }

@@ -245,9 +245,12 @@ impl Foundation {
             0 => None,
             bytes => Some(Arc::new(ChunkCache::open(&state.chunks(), bytes)?)),
         };
+        if let Some(node) = &connection.node {
+            connection.client.set_own_node(Arc::new(node.own_bodies()));
+        }
         let store = Store {
             client: connection.client.clone(),
-            own_node: connection.node.as_ref().map(Node::body_reader),
+            own_node: connection.node.as_ref().map(Node::own_bodies),
             domain,
             key,
             cache,

@@ -47,6 +47,7 @@ use crate::keyed_locks::KeyedLocks;
 use crate::membership::Membership;
 use crate::membership::claims::Claims;
 use crate::sandbox::{Sandbox, TurnState};
+use crate::teams::reservations::ReservationBook;
 
 /// The sandboxes of one host and its place in a cluster, on top of a [`HostContext`].
 pub struct Host {
@@ -57,8 +58,7 @@ pub struct Host {
     pub(crate) start_trials: Arc<StartTrials>,
     pub(crate) ready: Arc<ReadyInstances>,
     pub(crate) claims: Claims,
-    /// Held, by team, during a change of its reservations.
-    pub(crate) reserving: KeyedLocks,
+    pub(crate) reservations: ReservationBook,
     /// Held, by volume, during a change of its files from outside a sandbox.
     pub(crate) editing_volumes: KeyedLocks,
     /// Failed creations that a host without a cluster could not delete yet.
@@ -85,6 +85,7 @@ impl Host {
         deaths: UnboundedSender<SandboxId>,
     ) -> Self {
         let ready = Arc::new(ReadyInstances::new(context.clone(), membership.clone()));
+        let knows_all_hosts = membership.is_some() || context.config.store.is_empty();
         Self {
             sandboxes: Registry::new(context.clone()),
             catalog: Catalog::default(),
@@ -92,7 +93,7 @@ impl Host {
             start_trials: Arc::new(StartTrials::new(context.clone())),
             ready,
             claims: Claims::new(context.store.client.clone(), membership.clone()),
-            reserving: KeyedLocks::default(),
+            reservations: ReservationBook::new(context.store.clone(), knows_all_hosts),
             editing_volumes: KeyedLocks::default(),
             undeleted: Default::default(),
             has_lifetimes: AtomicBool::new(false),

@@ -9,6 +9,7 @@ pub(crate) mod certificate;
 pub(crate) mod claims;
 pub(crate) mod identity;
 pub(crate) mod invitation;
+pub(crate) mod kept;
 pub(crate) mod last_call;
 pub mod lease_guard;
 pub(crate) mod links;

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -13,16 +14,21 @@ use tidepool_proto::ErrorReason;
 
 use crate::error::{HostError, Result};
 use crate::membership::certificate::HostCertificate;
+use crate::membership::kept::Kept;
 use crate::membership::links::Links;
 use crate::progress::Reporter;
 
 /// Marks the request of a read-only token, also on its way to another host.
 pub(crate) const NO_WAKE: HeaderName = HeaderName::from_static("tidepool-no-wake");
 
+/// A kept connection that stays silent for so long may lead into a broken link.
+const KEPT_PATIENCE: Duration = Duration::from_secs(2);
+
 /// Connects to other hosts. They answer each request themselves, and forward none.
 pub(crate) struct Peers {
     certificate: Arc<HostCertificate>,
     pub(crate) links: Links,
+    pub(crate) kept: Arc<Kept>,
 }
 
 impl Peers {
@@ -30,6 +36,7 @@ impl Peers {
         Self {
             certificate,
             links: Links::default(),
+            kept: Kept::start(),
         }
     }
 
@@ -46,12 +53,37 @@ impl Peers {
         headers: &[(HeaderName, &str)],
         report: &Reporter,
     ) -> Result<T> {
-        let mut client = self.choose_way(addr);
-        for (name, value) in headers {
-            client = client.with_header(name.clone(), value);
-        }
+        let client = self.prepare_client(addr, headers);
         let response = client.follow(&call, |p| report.progress(&p.stage, p.done, p.total));
         response.await.map_err(|e| self.note_failure(addr, e))
+    }
+
+    /// As [`Self::ask`], for a request that may be repeated. It takes a kept connection if there is
+    /// one, and returns the connection, which the caller may keep again.
+    pub(crate) async fn ask_and_keep<T>(
+        &self,
+        addr: SocketAddr,
+        call: &Call<T>,
+        headers: &[(HeaderName, &str)],
+    ) -> Result<(T, Connection)> {
+        let client = self.prepare_client(addr, headers);
+        if let Some(mut connection) = self.kept.take_connection(addr) {
+            match tokio::time::timeout(KEPT_PATIENCE, client.ask_on(&mut connection, call)).await {
+                Ok(Ok(response)) => return Ok((response, connection)),
+                Ok(Err(refusal @ ClientError::Api { .. })) => return Err(refusal.into()),
+                Ok(Err(_)) | Err(_) => self.kept.drop_connections(addr),
+            }
+        }
+        let connected = client.connect().await;
+        let mut connection = connected.map_err(|e| self.note_failure(addr, e))?;
+        Ok((client.ask_on(&mut connection, call).await?, connection))
+    }
+
+    fn prepare_client(&self, addr: SocketAddr, headers: &[(HeaderName, &str)]) -> HostClient {
+        let add = |client: HostClient, (name, value): &(HeaderName, &str)| {
+            client.with_header(name.clone(), value)
+        };
+        headers.iter().fold(self.choose_way(addr), add)
     }
 
     /// Connects to a host, to pass a client's request on.

@@ -10,7 +10,7 @@ use tidepool_proto::api::{SandboxLimits, SandboxState};
 use tidepool_proto::teams::{find_team, is_visible};
 use tidepool_runtime::SandboxSpec;
 use tidepool_scheduler_core::quotas::{
-    DEFAULT_CPU_MILLIS, Reservation, Reservations, needs_reservations,
+    DEFAULT_CPU_MILLIS, Reservation, Reservations, build_reservation, needs_reservations,
 };
 
 use crate::clock::now_ms;
@@ -21,15 +21,12 @@ use crate::sandbox::Sandbox;
 use crate::sandbox::limits::read_limits;
 use crate::teams::describe_excess;
 use crate::teams::grants::Wishes;
+use crate::teams::reservations::{Change, Request};
 
 /// Assignments that are read at the same time.
 const LOOKUPS: usize = 32;
 /// A store that is away holds up a stop or a failover for so long at most.
 const NOTE_TIME: Duration = Duration::from_secs(5);
-
-fn name_row(team: &str) -> String {
-    format!("reservations/{team}/")
-}
 
 /// Gives a sandbox a CPU limit if its team has a quota of CPUs.
 pub(crate) fn limit_cpus(spec: &mut SandboxSpec, team: &TeamSettings) {
@@ -78,7 +75,7 @@ impl<'a> QuotaShare<'a> {
     fn build_reservation(&self) -> Reservation {
         // `spec` may be from before a resize.
         let known = self.host.sandboxes.get(self.id);
-        build_reservation(
+        reserve_limits(
             known.map_or_else(|| read_limits(self.spec), |known| known.settings.limits()),
         )
     }
@@ -96,7 +93,7 @@ impl<'a> QuotaShare<'a> {
 
     /// Reserves the new limits of a running sandbox.
     pub(crate) async fn resize(&self, limits: SandboxLimits) -> Result<()> {
-        self.add(build_reservation(limits)).await
+        self.add(reserve_limits(limits)).await
     }
 
     /// Fails if a sandbox with these limits could not start even as the only one of its team.
@@ -104,7 +101,7 @@ impl<'a> QuotaShare<'a> {
         let Some((team, quotas)) = self.find_quotas().await? else {
             return Ok(());
         };
-        let added = Reservations::default().add(self.id, build_reservation(limits), &quotas);
+        let added = Reservations::default().add(self.id, reserve_limits(limits), &quotas);
         added.map_err(|excess| describe_excess(team, excess))
     }
 
@@ -112,37 +109,42 @@ impl<'a> QuotaShare<'a> {
         let Some((team, quotas)) = self.find_quotas().await? else {
             return Ok(());
         };
-        let add = |all: &mut Reservations| all.add(self.id, reservation, &quotas);
-        if update(self.host, team, add).await?.is_ok() {
-            return Ok(());
+        let request = Request {
+            team,
+            quotas: &quotas,
+            change: Change::Reserve,
+            items: &Reservations([(self.id, reservation)].into()),
+        };
+        while !self.host.reservations.change(request).await? {
+            let mut left = drop_ended(self.host, request).await?;
+            let added = left.add(self.id, reservation, &quotas);
+            added.map_err(|excess| describe_excess(team, excess))?;
         }
-        drop_ended(self.host, team).await?;
-        let added = update(self.host, team, add).await?;
-        added.map_err(|excess| describe_excess(team, excess))
+        Ok(())
     }
 
     /// Counts a sandbox that comes back after a failure. No quota may prevent that.
     pub(crate) async fn insist(&self) {
-        self.try_to_note(|all| {
-            all.0.entry(self.id).or_insert(self.build_reservation());
-        })
-        .await;
+        self.try_to_note(Change::Insist).await;
     }
 
     /// The caller must still have the sandbox's assignment: another host may reserve it afterwards.
     pub(crate) async fn release(&self) {
-        self.try_to_note(|all| {
-            all.0.remove(&self.id);
-        })
-        .await;
+        self.try_to_note(Change::Release).await;
     }
 
-    async fn try_to_note(&self, change: impl Fn(&mut Reservations)) {
+    async fn try_to_note(&self, change: Change) {
         let noted = tokio::time::timeout(NOTE_TIME, async {
-            match self.find_quotas().await? {
-                Some((team, _)) => update(self.host, team, change).await,
-                None => Ok(()),
-            }
+            let Some((team, quotas)) = self.find_quotas().await? else {
+                return Ok(());
+            };
+            let request = Request {
+                team,
+                quotas: &quotas,
+                change,
+                items: &Reservations([(self.id, self.build_reservation())].into()),
+            };
+            self.host.reservations.change(request).await.map(drop)
         });
         let noted = noted.await;
         if !matches!(noted, Ok(Ok(()))) {
@@ -155,26 +157,32 @@ impl<'a> QuotaShare<'a> {
     }
 }
 
-fn build_reservation(limits: SandboxLimits) -> Reservation {
-    Reservation::new(limits.cpu_millis, limits.memory_bytes, now_ms())
+fn reserve_limits(limits: SandboxLimits) -> Reservation {
+    build_reservation(limits.cpu_millis, limits.memory_bytes, now_ms())
 }
 
-async fn update<R>(host: &Host, team: &str, change: impl Fn(&mut Reservations) -> R) -> Result<R> {
-    let _alone = host.reserving.lock(team).await;
-    host.store.update_domain_row(name_row(team), change).await
-}
-
-/// Drops the reservations that nobody has released, such as those of killed sandboxes.
-async fn drop_ended(host: &Host, team: &str) -> Result<()> {
-    let seen = update(host, team, |all| all.clone()).await?;
-    let mut ended = Vec::new();
-    for batch in seen.list_old(now_ms()).chunks(LOOKUPS) {
+/// Drops the reservations that nobody has released, such as those of killed sandboxes. Returns the
+/// others.
+async fn drop_ended(host: &Host, refused: Request<'_>) -> Result<Reservations> {
+    let mut left = host.reservations.list(refused.team).await?;
+    let mut ended = Reservations::default();
+    for batch in left.list_old(now_ms()).chunks(LOOKUPS) {
         let found = try_join_all(batch.iter().map(|id| find_ended(host, *id))).await?;
-        ended.extend(found.into_iter().flatten());
+        let ids = found.into_iter().flatten();
+        ended
+            .0
+            .extend(ids.filter_map(|id| left.0.remove_entry(&id)));
     }
-    // A reservation that was renewed meanwhile has another time.
-    let is_stale = |id: &SandboxId, now: &Reservation| ended.contains(id) && seen.0[id] == *now;
-    update(host, team, |all| all.0.retain(|id, now| !is_stale(id, now))).await
+    if !ended.0.is_empty() {
+        // A reservation that was renewed meanwhile has another time.
+        let release = Request {
+            change: Change::ReleaseUnchanged,
+            items: &ended,
+            ..refused
+        };
+        host.reservations.change(release).await?;
+    }
+    Ok(left)
 }
 
 async fn find_ended(host: &Host, id: SandboxId) -> Result<Option<SandboxId>> {
@@ -192,7 +200,7 @@ pub(crate) async fn survey_running(host: &Host, team: &str) -> Result<Reservatio
     let all = own.map(|s| {
         (
             s.id,
-            Reservation::new(s.limits.cpu_millis, s.limits.memory_bytes, 0),
+            build_reservation(s.limits.cpu_millis, s.limits.memory_bytes, 0),
         )
     });
     Ok(Reservations(all.collect()))
@@ -201,13 +209,13 @@ pub(crate) async fn survey_running(host: &Host, team: &str) -> Result<Reservatio
 /// Counts the sandboxes that began before a team had its present quotas.
 pub(crate) async fn count_anew(host: &Host, team: &str, settings: &TeamSettings) -> Result<()> {
     if !needs_reservations(settings) {
-        return host.store.remove_domain_row(name_row(team)).await;
+        return host.reservations.clear(team).await;
     }
-    let running = survey_running(host, team).await?;
-    let complete = |all: &mut Reservations| {
-        for (id, reservation) in &running.0 {
-            all.0.entry(*id).or_insert(*reservation);
-        }
+    let request = Request {
+        team,
+        quotas: settings,
+        change: Change::Insist,
+        items: &survey_running(host, team).await?,
     };
-    update(host, team, complete).await
+    host.reservations.change(request).await.map(drop)
 }

@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tidepool_basics::tasks;
-use tidepool_proto::{ChunkName, DomainKey, GcRound, SessionId};
+use tidepool_proto::body::PlainChunk;
+use tidepool_proto::{ChunkName, GcRound, SessionId};
 use tidepool_store_client::Client;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -20,6 +21,7 @@ use tracing::Instrument;
 use crate::disks::free_space::TurnShare;
 use crate::engine::{Engine, Priority, Stage};
 use crate::error::Result;
+use crate::store::encoder::{Encoder, SpareBuffers};
 use crate::store::heartbeat::SampleNames;
 
 /// A batch is full at one of these limits.
@@ -78,30 +80,33 @@ impl Batch {
     }
 
     /// Takes the chunks if there are enough, and leaves room for as many.
-    pub(super) fn take_if_full(&mut self) -> Option<Self> {
+    pub(super) fn take_if_full(&mut self, spares: &SpareBuffers) -> Option<Self> {
         let is_full = self.plain.len() >= BATCH_BYTES || self.chunks.len() >= BATCH_CHUNKS;
         is_full.then(|| {
             let next = Self {
-                plain: Vec::with_capacity(self.plain.len() + self.plain.len() / 8),
+                plain: spares.take(self.plain.len() + self.plain.len() / 8),
                 ..Self::default()
             };
             std::mem::replace(self, next)
         })
     }
 
-    fn encode(self, key: &DomainKey) -> Vec<(ChunkName, Bytes)> {
-        let encode = |Offer { name, plain, links }| {
-            let body = key.encode(&name, &self.plain[plain], &links, Some(rand::random()));
-            (name, body.into())
-        };
-        self.chunks.into_iter().map(encode).collect()
+    fn encode(self, encoder: &Encoder) -> Vec<(ChunkName, Bytes)> {
+        let chunks = self.chunks.iter().map(|offer| PlainChunk {
+            name: &offer.name,
+            plain: &self.plain[offer.plain.clone()],
+            links: &offer.links,
+        });
+        let bodies = encoder.encode_all(&Vec::from_iter(chunks));
+        encoder.spares.give_back(self.plain);
+        bodies
     }
 }
 
 /// The sending side of one upload.
 pub(super) struct BatchSender {
     pub(super) client: Client,
-    pub(super) key: DomainKey,
+    pub(super) encoder: Encoder,
     pub(super) engine: Arc<Engine>,
     pub(super) session: SessionId,
     pub(super) sample: SampleNames,
@@ -147,9 +152,11 @@ impl BatchSender {
             sent.round = pinned.round;
         }
         let mut stored = 0;
-        if !batch.is_empty() {
-            let key = self.key.clone();
-            let bodies = tasks::spawn_blocking(move || batch.encode(&key)).await?;
+        if batch.is_empty() {
+            self.encoder.spares.give_back(batch.plain);
+        } else {
+            let this = self.clone();
+            let bodies = tasks::spawn_blocking(move || batch.encode(&this.encoder)).await?;
             sent.bytes = bodies.iter().map(|(_, body)| body.len() as u64).sum();
             sent.chunks = bodies.len() as u64;
             if let Some(share) = &mut *self.share.lock() {

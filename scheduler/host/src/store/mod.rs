@@ -4,6 +4,7 @@ mod batch_sender;
 pub(crate) mod checkpoint_notes;
 pub mod chunk_cache;
 mod earlier_keys;
+mod encoder;
 pub(crate) mod first_reads;
 pub(crate) mod head;
 mod heartbeat;

@@ -20,7 +20,7 @@ use tidepool_basics::tasks;
 use tidepool_fs::{ChunkSink, ChunkSource, SinkError, SourceError};
 use tidepool_proto::{ChunkName, DomainId, DomainKey, ErrorKind, FormatError, GcRound, SessionId};
 use tidepool_store_client::Client;
-use tidepool_store_node::BodyReader;
+use tidepool_store_node::OwnBodies;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -32,6 +32,7 @@ use crate::error::{HostError, Obstacle, Result, chain};
 pub use crate::store::batch_sender::Sent;
 use crate::store::batch_sender::{Batch, BatchSender};
 use crate::store::chunk_cache::ChunkCache;
+use crate::store::encoder::{Encoder, SpareBuffers};
 use crate::store::heartbeat::Heartbeat;
 use crate::store::unsealed::Unsealed;
 use crate::store::used_keys::UsedKeys;
@@ -59,7 +60,7 @@ impl From<tidepool_store_client::ClientError> for HostError {
 pub struct Store {
     pub client: Client,
     /// The store node in this process, if there is one.
-    pub(crate) own_node: Option<BodyReader>,
+    pub(crate) own_node: Option<OwnBodies>,
     pub domain: DomainId,
     pub key: DomainKey,
     pub cache: Option<Arc<ChunkCache>>,
@@ -83,10 +84,16 @@ impl Store {
         let session = SessionId(rand::random());
         let (tx, rx) = mpsc::channel(1);
         let heartbeat = Heartbeat::start(self.client.clone(), session);
+        let encoder = Encoder::new(self.key.clone());
+        let spares = encoder.spares.clone();
+        let offered = Offered {
+            spares,
+            ..Offered::default()
+        };
         let sender = BatchSender {
             sample: heartbeat.names.clone(),
             client: self.client.clone(),
-            key: self.key.clone(),
+            encoder,
             engine: self.engine.clone(),
             session,
             priority,
@@ -103,7 +110,7 @@ impl Store {
             heartbeat,
             session,
             used: AtomicBool::new(false),
-            offered: Arc::default(),
+            offered: Arc::new(Mutex::new(offered)),
             pinned: Mutex::default(),
             tx,
             task,
@@ -184,6 +191,7 @@ struct Offered {
     names: HashSet<ChunkName>,
     /// The last of them, which are not sent yet.
     batch: Batch,
+    spares: Arc<SpareBuffers>,
 }
 
 impl Upload {
@@ -239,6 +247,7 @@ impl Upload {
         let Offered {
             mut names,
             mut batch,
+            ..
         } = std::mem::take(&mut *self.offered.lock());
         if self.may_skip_pin {
             batch.skip_pin_if_small();
@@ -299,7 +308,8 @@ impl ChunkSink for UploadSink {
         if offered.names.insert(name) {
             offered.batch.push(name, plain, links);
         }
-        let full = offered.batch.take_if_full();
+        let Offered { batch, spares, .. } = &mut *offered;
+        let full = batch.take_if_full(spares);
         drop(offered);
         let sent = full.map_or(Ok(()), |batch| self.tx.blocking_send(batch));
         // `finish` reports the error that stopped the sender.

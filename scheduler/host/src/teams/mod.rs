@@ -4,6 +4,7 @@
 mod cached_rows;
 pub(crate) mod grants;
 mod rates;
+pub(crate) mod reservations;
 pub(crate) mod restored_rows;
 mod storage;
 mod tally;

@@ -27,6 +27,7 @@ use tokio::time::Instant;
 use crate::config::ClientConfig;
 use crate::error::ClientError;
 use crate::routing::Router;
+use crate::routing::own_node::OwnNode;
 
 /// A client of a store. Clones share its connections.
 #[derive(Clone)]
@@ -55,6 +56,11 @@ impl Client {
     /// Replaces the further addresses at which it looks for nodes, after a new lookup of names.
     pub fn suggest_addresses(&self, addrs: Vec<SocketAddr>) {
         self.router.suggest_addresses(addrs);
+    }
+
+    /// Lets puts reach a node in this process directly. Only the first call counts.
+    pub fn set_own_node(&self, node: Arc<dyn OwnNode>) {
+        let _ = self.router.own_node.set(node);
     }
 
     /// Connects to one node and learns the cluster from it. A wrong address or certificate fails

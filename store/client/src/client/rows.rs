@@ -1,6 +1,9 @@
-//! The rows of sandboxes and domains, for `tidepool-host` and for backups.
+//! The rows of sandboxes and domains, and the reservations of teams.
 
-use tidepool_proto::wire::request::{Op, ReadRows, WriteRow};
+use std::collections::BTreeMap;
+
+use tidepool_proto::reservations::{Reservation, decode_items};
+use tidepool_proto::wire::request::{ChangeReservations, Op, ReadReservations, ReadRows, WriteRow};
 use tidepool_proto::{Epoch, SandboxId, wire};
 
 use super::Client;
@@ -42,6 +45,22 @@ impl Client {
             if !page.more {
                 return Ok(rows);
             }
+        }
+    }
+
+    pub async fn change_reservations(&self, change: ChangeReservations) -> Result<(), ClientError> {
+        self.call_for_ack(Op::ChangeReservations(change)).await
+    }
+
+    /// Lists the reservations of a team that the store sums up.
+    pub async fn read_reservations(
+        &self,
+        team: &str,
+    ) -> Result<BTreeMap<SandboxId, Reservation>, ClientError> {
+        let op = Op::ReadReservations(ReadReservations { team: team.into() });
+        match self.router.call(op).await? {
+            wire::response::Op::Record(items) => Ok(decode_items(&items)?),
+            _ => Err(ClientError::unexpected_reply()),
         }
     }
 

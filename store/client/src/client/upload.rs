@@ -9,8 +9,7 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use tidepool_proto::body::MAX_BODY_LEN;
 use tidepool_proto::wire::{
-    MAX_NAMES, MAX_PUT_BODIES, MAX_PUT_BYTES, join_bodies, join_names, request, response,
-    split_names,
+    MAX_NAMES, MAX_PUT_BODIES, MAX_PUT_BYTES, join_names, request, response, split_names,
 };
 use tidepool_proto::{ChunkName, ErrorKind, GcRound, SessionId};
 
@@ -98,25 +97,19 @@ impl Client {
     ) -> Result<PutStats, ClientError> {
         let names = batch.iter().map(|(name, _)| name);
         (self.sessions).add(session, names, self.router.config.session_ttl);
-        let (lens, bodies) = join_bodies(batch.iter().map(|(_, body)| body));
-        let op = request::Op::Put(request::Put {
+        let put = request::Put {
             session: Bytes::copy_from_slice(&session.0),
             ttl_ms: self.session_ttl_ms(),
-            names: join_names(batch.iter().map(|(name, _)| name)),
-            lens,
-            bodies,
             follows_splits: true,
-        });
-        drop(batch);
-        match self.router.call(op).await? {
-            response::Op::Put(reply) => Ok(PutStats {
-                stored: reply.stored,
-                stored_bytes: reply.stored_bytes,
-                present: reply.present,
-                round: GcRound(reply.round),
-            }),
-            _ => Err(ClientError::unexpected_reply()),
-        }
+            ..request::Put::default()
+        };
+        let reply = self.router.put(put, batch).await?;
+        Ok(PutStats {
+            stored: reply.stored,
+            stored_bytes: reply.stored_bytes,
+            present: reply.present,
+            round: GcRound(reply.round),
+        })
     }
 
     /// Ends a session, so that no collection waits for it. An unknown session counts as ended.

@@ -17,7 +17,7 @@ use crate::error::ClientError;
 
 /// The longest time from the delivery of a request to its reply, and between two parts of the
 /// reply, if other nodes could answer instead.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(6);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// How long a caller waits for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub(crate) enum AttemptError {
 pub(super) async fn exchange(
     connection: &Connection,
     addr: SocketAddr,
-    frame: Bytes,
+    frame: Vec<Bytes>,
     patience: Patience,
 ) -> Result<response::Op, AttemptError> {
     let (send, recv) = connection
@@ -107,12 +107,12 @@ async fn transfer(
     addr: SocketAddr,
     mut send: SendStream,
     mut recv: RecvStream,
-    frame: Bytes,
+    mut frame: Vec<Bytes>,
     received_parts: &AtomicU32,
 ) -> Result<response::Op, AttemptError> {
-    let _ = send.set_priority(transport::priority(frame.len()));
+    let _ = send.set_priority(transport::priority(frame.iter().map(Bytes::len).sum()));
     // A node may reply and stop reading before it has the whole request. Its reply counts then.
-    let sent = send.write_chunk(frame).await;
+    let sent = send.write_all_chunks(&mut frame).await;
     let _ = send.finish();
     let count_part = || {
         received_parts.fetch_add(1, Relaxed);

@@ -122,7 +122,7 @@ impl ConnectionPool {
     pub(crate) async fn exchange(
         &self,
         addr: SocketAddr,
-        frame: Bytes,
+        frame: Vec<Bytes>,
         patience: Patience,
     ) -> Result<response::Op, AttemptError> {
         let slot = self.slot(addr);

@@ -8,13 +8,15 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tidepool_proto::wire::{request, response};
-use tidepool_proto::{ErrorKind, GroupId, NodeId};
+use tidepool_proto::{ChunkName, ErrorKind, GroupId, NodeId};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::route::{self, Route};
 use super::router::{Delivery, OnNotLeader, RELAYS, Router};
-use super::split::{Positions, SplitPin, SplitPut, SplitRequest};
+use super::split::{Positions, SplitPin, SplitPut, SplitRequest, take_bodies};
+use super::topology::ClusterMap;
 use crate::error::ClientError;
 use crate::futures::{BoxFuture, join_all};
 
@@ -33,7 +35,15 @@ impl Router {
         Box::pin(async move {
             tracing::trace!(request = name_request(&op), "asking the store");
             match op {
-                request::Op::Pin(_) | request::Op::Put(_) => self.call_chunk_op(op).await,
+                request::Op::Pin(pin) => {
+                    let mut pin = SplitPin::new(pin)?;
+                    self.send_parts(&mut pin).await?;
+                    Ok(pin.into_reply())
+                }
+                request::Op::Put(mut put) => {
+                    let bodies = take_bodies(&mut put)?;
+                    Ok(response::Op::Put(self.send_put(put, bodies).await?))
+                }
                 op => {
                     let map = self.map();
                     let route = map.map_or(Route::Any, |m| route::find_route(&op, m.shards));
@@ -43,39 +53,24 @@ impl Router {
         })
     }
 
-    async fn call_chunk_op(&self, op: request::Op) -> Result<response::Op, ClientError> {
-        // A single node leads every shard, so it gets the request whole.
-        if self.map().is_none_or(|m| m.is_single()) {
-            let (deadline, on_not_leader) = (self.deadline(), OnNotLeader::Return);
-            let sent = self.deliver(
-                op.clone().into(),
-                RELAYS,
-                Route::Any,
-                deadline,
-                on_not_leader,
-            );
-            if let Delivery::Answered(reply) = sent.await? {
-                return Ok(reply);
-            }
-            return Box::pin(self.call_split(op)).await;
-        }
-        self.call_split(op).await
+    /// Stores bodies that fit one request. `request` has no names and bodies yet.
+    pub(crate) async fn put(
+        &self,
+        request: request::Put,
+        bodies: Vec<(ChunkName, Bytes)>,
+    ) -> Result<response::Put, ClientError> {
+        tracing::trace!(request = "Put", "asking the store");
+        self.send_put(request, bodies).await
     }
 
-    async fn call_split(&self, op: request::Op) -> Result<response::Op, ClientError> {
-        match op {
-            request::Op::Pin(pin) => {
-                let mut pin = SplitPin::new(pin)?;
-                self.send_parts(&mut pin).await?;
-                Ok(pin.into_reply())
-            }
-            request::Op::Put(put) => {
-                let mut put = SplitPut::new(put)?;
-                self.send_parts(&mut put).await?;
-                Ok(put.into_reply())
-            }
-            _ => Err(ClientError::unexpected_reply()),
-        }
+    async fn send_put(
+        &self,
+        request: request::Put,
+        bodies: Vec<(ChunkName, Bytes)>,
+    ) -> Result<response::Put, ClientError> {
+        let mut put = SplitPut::new(request, bodies);
+        self.send_parts(&mut put).await?;
+        Ok(put.into_reply())
     }
 
     /// Sends the parts of a request until every name is answered.
@@ -89,12 +84,20 @@ impl Router {
             if round >= IMMEDIATE_ROUNDS {
                 pause_before_round(round, deadline).await?;
             }
-            let parts = self.split_by_leader(request, &unanswered);
+            let parts = match self.map() {
+                // A single node leads every shard, so it gets the request whole.
+                Some(map) if round > 0 || !map.is_single() => {
+                    split_by_leader(&map, request, &unanswered)
+                }
+                _ => vec![(Route::Any, unanswered)],
+            };
             let sends = parts.into_iter().map(|(route, positions)| {
-                let op = request.part(&positions);
+                let part = request.part(&positions);
                 async move {
-                    let sent =
-                        self.deliver(op.into(), RELAYS, route, deadline, OnNotLeader::Return);
+                    if let Some(reply) = self.put_to_own_node(&part, route, deadline).await {
+                        return (positions, Ok(Delivery::Answered(reply)));
+                    }
+                    let sent = self.deliver(part, RELAYS, route, deadline, OnNotLeader::Return);
                     (positions, sent.await)
                 }
             });
@@ -111,34 +114,31 @@ impl Router {
             format!("the shards changed their leaders in each of {MAX_ROUNDS} attempts"),
         ))
     }
+}
 
-    /// Groups names by the node that leads their shard, or by shard if its leader is unknown.
-    fn split_by_leader(
-        &self,
-        request: &dyn SplitRequest,
-        positions: &[u32],
-    ) -> Vec<(Route, Positions)> {
-        let Some(map) = self.map() else {
-            return vec![(Route::Any, positions.to_vec())];
-        };
-        let mut by_leader: BTreeMap<NodeId, (GroupId, Positions)> = BTreeMap::new();
-        let mut by_group: BTreeMap<GroupId, Positions> = BTreeMap::new();
-        for position in positions {
-            let group = map.shards.of_chunk(&request.names()[*position as usize]);
-            match map.leader(group) {
-                Some(leader) => {
-                    // The first of a leader's shards serves as the route for all of them.
-                    let (_, part) = by_leader.entry(leader).or_insert((group, Positions::new()));
-                    part.push(*position);
-                }
-                None => by_group.entry(group).or_default().push(*position),
+/// Groups names by the node that leads their shard, or by shard if its leader is unknown.
+fn split_by_leader(
+    map: &ClusterMap,
+    request: &dyn SplitRequest,
+    positions: &[u32],
+) -> Vec<(Route, Positions)> {
+    let mut by_leader: BTreeMap<NodeId, (GroupId, Positions)> = BTreeMap::new();
+    let mut by_group: BTreeMap<GroupId, Positions> = BTreeMap::new();
+    for position in positions {
+        let group = map.shards.of_chunk(&request.names()[*position as usize]);
+        match map.leader(group) {
+            Some(leader) => {
+                // The first of a leader's shards serves as the route for all of them.
+                let (_, part) = by_leader.entry(leader).or_insert((group, Positions::new()));
+                part.push(*position);
             }
+            None => by_group.entry(group).or_default().push(*position),
         }
-        let parts = by_leader.into_values().chain(by_group);
-        parts
-            .map(|(group, part)| (Route::Leader(group), part))
-            .collect()
     }
+    let parts = by_leader.into_values().chain(by_group);
+    parts
+        .map(|(group, part)| (Route::Leader(group), part))
+        .collect()
 }
 
 /// Returns the name of an operation, without formatting its fields.

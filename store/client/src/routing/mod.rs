@@ -9,6 +9,7 @@
 mod dispatch;
 mod hedging;
 mod known_nodes;
+pub(crate) mod own_node;
 mod route;
 mod router;
 mod split;

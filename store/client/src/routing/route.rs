@@ -54,6 +54,8 @@ pub(super) fn find_route(op: &Op, shards: ShardMap) -> Route {
         Op::PutImage(_)
         | Op::WriteRow(_)
         | Op::ReadRows(_)
+        | Op::ChangeReservations(_)
+        | Op::ReadReservations(_)
         | Op::SandboxByName(_)
         | Op::Image(_)
         | Op::Images(_)

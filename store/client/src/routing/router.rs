@@ -10,7 +10,7 @@
 //! connection times out.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::known_nodes::{Attempts, KnownNodes};
+use super::own_node::OwnNode;
 use super::route::Route;
 use super::topology::ClusterMap;
 use crate::config::ClientConfig;
@@ -47,11 +48,26 @@ pub(crate) struct Router {
     pub(crate) config: ClientConfig,
     pool: ConnectionPool,
     nodes: KnownNodes,
+    pub(crate) own_node: OnceLock<Arc<dyn OwnNode>>,
     /// The time of the last request for the map. The lock lets one caller at a time request it.
     map_requested_at: Mutex<Option<Instant>>,
     in_flight: Semaphore,
     /// Leases have their own permits, so that they never wait behind uploads.
     leases_in_flight: Semaphore,
+}
+
+/// A request on its way. The bodies of a put stay apart from it, so that they are not copied.
+#[derive(Clone)]
+pub(super) struct Outgoing {
+    pub(super) request: Request,
+    pub(super) bodies: Vec<Bytes>,
+}
+
+impl From<Request> for Outgoing {
+    fn from(request: Request) -> Self {
+        let bodies = Vec::new();
+        Self { request, bodies }
+    }
 }
 
 /// How a call treats the reply that a node does not lead the group.
@@ -74,6 +90,7 @@ impl Router {
         Ok(Self {
             pool: ConnectionPool::new(&config)?,
             nodes: KnownNodes::new(&config),
+            own_node: OnceLock::new(),
             config,
             map_requested_at: Mutex::default(),
             in_flight: Semaphore::new(MAX_IN_FLIGHT),
@@ -133,7 +150,7 @@ impl Router {
         route: Route,
         deadline: Instant,
     ) -> Result<response::Op, ClientError> {
-        let sent = self.deliver(request, relays, route, deadline, OnNotLeader::Follow);
+        let sent = self.deliver(request.into(), relays, route, deadline, OnNotLeader::Follow);
         Ok(match sent.await? {
             Delivery::Answered(reply) => reply,
             Delivery::NotLeader(reply) => response::Op::NotLeader(reply),
@@ -144,13 +161,13 @@ impl Router {
     /// `relays` is the most nodes that may relay the request; 0 forbids relaying.
     pub(super) async fn deliver(
         &self,
-        request: Request,
+        Outgoing { request, bodies }: Outgoing,
         relays: u32,
         route: Route,
         deadline: Instant,
         on_not_leader: OnNotLeader,
     ) -> Result<Delivery, ClientError> {
-        let frame = wire::frame(&request)?;
+        let frame = wire::frame_request(&request, &bodies)?;
         let mut last_error = ClientError::new(
             ErrorKind::Unavailable,
             format!(
@@ -180,7 +197,7 @@ impl Router {
                     let leader = NodeId::read_optional(reply.leader);
                     self.note_leader(addr, &reply, deadline).await;
                     if relays > 0 && leader.is_some() && !self.is_reachable(leader) {
-                        let relayed = self.relay(addr, &request, relays, deadline).await;
+                        let relayed = self.relay(addr, &request, &bodies, relays, deadline).await;
                         if let Some(reply) =
                             relayed.map_err(|e| e.after_attempts(attempts.count))?
                         {
@@ -232,13 +249,15 @@ impl Router {
         &self,
         addr: SocketAddr,
         request: &Request,
+        bodies: &[Bytes],
         relays: u32,
         deadline: Instant,
     ) -> Result<Option<response::Op>, ClientError> {
-        let frame = wire::frame(&Request {
+        let relayed = Request {
             relays,
             ..request.clone()
-        })?;
+        };
+        let frame = wire::frame_request(&relayed, bodies)?;
         match timeout_at(
             deadline,
             self.attempt(addr, &frame, self.choose_lane(request)),
@@ -299,7 +318,7 @@ impl Router {
             )
         };
         let find_addr = || self.map().and_then(|m| m.addr(node));
-        let frame = wire::frame(&Request::from(op))?;
+        let frame = [wire::frame(&Request::from(op))?];
         let mut addr = match find_addr() {
             Some(addr) => addr,
             None => {
@@ -338,7 +357,9 @@ impl Router {
     ) -> Option<Delivery> {
         let addr = self.map()?.addr(node)?;
         // Without a permit: requests that wait for a stalled leader may hold them all.
-        let reply = self.pool.exchange(addr, frame, self.nodes.patience(addr));
+        let reply = self
+            .pool
+            .exchange(addr, vec![frame], self.nodes.patience(addr));
         Some(match reply.await.ok()? {
             response::Op::NotLeader(reply) => Delivery::NotLeader(reply),
             reply => {
@@ -371,7 +392,7 @@ impl Router {
     async fn attempt(
         &self,
         addr: SocketAddr,
-        frame: &Bytes,
+        frame: &[Bytes],
         lane: &Semaphore,
     ) -> Result<response::Op, AttemptError> {
         let _permit = lane.acquire().await.map_err(|_| {
@@ -381,7 +402,7 @@ impl Router {
             ))
         })?;
         let patience = self.nodes.patience(addr);
-        let reply = self.pool.exchange(addr, frame.clone(), patience).await;
+        let reply = self.pool.exchange(addr, frame.to_vec(), patience).await;
         if !matches!(reply, Err(AttemptError::Unreachable(_))) {
             self.nodes.mark_reachable(addr);
         }
@@ -409,7 +430,7 @@ impl Router {
         let limit = deadline.min(Instant::now() + MAP_TIMEOUT);
         for addr in self.nodes.addresses_by_preference() {
             let patience = self.nodes.patience(addr);
-            let exchange = self.pool.exchange(addr, frame.clone(), patience);
+            let exchange = self.pool.exchange(addr, vec![frame.clone()], patience);
             let node_limit = limit.min(Instant::now() + MAP_TIMEOUT / 2);
             match timeout_at(node_limit, exchange).await {
                 Ok(Ok(response::Op::Topology(topology))) => {

@@ -5,9 +5,10 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
-use tidepool_proto::wire::{join_bodies, join_names, request, response, split_bodies, split_names};
+use tidepool_proto::wire::{Request, join_names, request, response, split_bodies, split_names};
 use tidepool_proto::{ChunkName, ErrorKind, GcRound};
 
+use super::router::Outgoing;
 use crate::error::ClientError;
 
 /// Positions in the list of names of a request.
@@ -17,7 +18,7 @@ pub(super) type Positions = Vec<u32>;
 pub(super) trait SplitRequest: Send + Sync {
     fn names(&self) -> &[ChunkName];
     /// Builds the request for the names at these positions.
-    fn part(&self, positions: &[u32]) -> request::Op;
+    fn part(&self, positions: &[u32]) -> Outgoing;
     /// Merges the reply for one part into the combined reply.
     fn merge_reply(&mut self, reply: response::Op) -> Result<(), ClientError>;
 }
@@ -60,11 +61,12 @@ impl SplitRequest for SplitPin {
         &self.names
     }
 
-    fn part(&self, positions: &[u32]) -> request::Op {
-        request::Op::Pin(request::Pin {
+    fn part(&self, positions: &[u32]) -> Outgoing {
+        let op = request::Op::Pin(request::Pin {
             names: select_names(&self.names, positions),
             ..self.request.clone()
-        })
+        });
+        Request::from(op).into()
     }
 
     fn merge_reply(&mut self, reply: response::Op) -> Result<(), ClientError> {
@@ -77,6 +79,19 @@ impl SplitRequest for SplitPin {
     }
 }
 
+/// Takes the names and the bodies out of a whole put.
+pub(super) fn take_bodies(put: &mut request::Put) -> Result<Vec<(ChunkName, Bytes)>, ClientError> {
+    let names = split_names(&std::mem::take(&mut put.names))?;
+    let bodies = split_bodies(&put.lens, std::mem::take(&mut put.bodies))?;
+    if bodies.len() != names.len() {
+        let (names, bodies) = (names.len(), bodies.len());
+        let text =
+            format!("a put has {names} names and {bodies} bodies; it needs one body for each name");
+        return Err(ClientError::new(ErrorKind::Invalid, text));
+    }
+    Ok(names.into_iter().zip(bodies).collect())
+}
+
 pub(super) struct SplitPut {
     request: request::Put,
     names: Vec<ChunkName>,
@@ -85,29 +100,19 @@ pub(super) struct SplitPut {
 }
 
 impl SplitPut {
-    pub(super) fn new(request: request::Put) -> Result<Self, ClientError> {
-        let names = split_names(&request.names)?;
-        let bodies = split_bodies(&request.lens, request.bodies.clone())?;
-        if bodies.len() != names.len() {
-            return Err(ClientError::new(
-                ErrorKind::Invalid,
-                format!(
-                    "a put has {} names and {} bodies; it needs one body for each name",
-                    names.len(),
-                    bodies.len()
-                ),
-            ));
-        }
-        Ok(Self {
+    /// `request` has no names and bodies yet.
+    pub(super) fn new(request: request::Put, bodies: Vec<(ChunkName, Bytes)>) -> Self {
+        let (names, bodies) = bodies.into_iter().unzip();
+        Self {
             reply: response::Put::default(),
             names,
             bodies,
             request,
-        })
+        }
     }
 
-    pub(super) fn into_reply(self) -> response::Op {
-        response::Op::Put(self.reply)
+    pub(super) fn into_reply(self) -> response::Put {
+        self.reply
     }
 }
 
@@ -116,15 +121,18 @@ impl SplitRequest for SplitPut {
         &self.names
     }
 
-    fn part(&self, positions: &[u32]) -> request::Op {
-        let bodies = positions.iter().map(|i| &self.bodies[*i as usize]);
-        let (lens, bodies) = join_bodies(bodies);
-        request::Op::Put(request::Put {
+    fn part(&self, positions: &[u32]) -> Outgoing {
+        let bodies = Vec::from_iter(positions.iter().map(|i| self.bodies[*i as usize].clone()));
+        let lens = bodies
+            .iter()
+            .flat_map(|body| (body.len() as u32).to_le_bytes());
+        let op = request::Op::Put(request::Put {
             names: select_names(&self.names, positions),
-            lens,
-            bodies,
+            lens: lens.collect(),
             ..self.request.clone()
-        })
+        });
+        let request = op.into();
+        Outgoing { request, bodies }
     }
 
     fn merge_reply(&mut self, reply: response::Op) -> Result<(), ClientError> {

@@ -121,11 +121,19 @@ async fn pin_in_shards(
     Ok((all_missing, lowest_round))
 }
 
+pub(super) async fn put_chunks(context: &Arc<NodeContext>, mut r: request::Put) -> OperationResult {
+    let bodies = split_bodies(&r.lens, std::mem::take(&mut r.bodies))?;
+    put_bodies(context, r, bodies).await
+}
+
 /// Stores chunks: bodies first, then the log entries that name them.
-pub(super) async fn put_chunks(context: &Arc<NodeContext>, r: request::Put) -> OperationResult {
+pub(crate) async fn put_bodies(
+    context: &Arc<NodeContext>,
+    r: request::Put,
+    bodies: Vec<Bytes>,
+) -> OperationResult {
     check_session(&r.session)?;
     let names = split_names(&r.names)?;
-    let bodies = split_bodies(&r.lens, r.bodies)?;
     if names.len() != bodies.len() {
         return Err(RequestError::invalid(format!(
             "{} names for {} bodies",

@@ -2,12 +2,13 @@
 //! carries out the request.
 
 mod certificates;
-mod chunks;
+pub(crate) mod chunks;
 pub(crate) mod events;
 mod health;
 mod hosts;
 mod images;
 mod imports;
+mod reservations;
 mod retention;
 pub(crate) mod roles;
 mod rows;
@@ -214,6 +215,8 @@ impl Api {
             Op::Turns(r) => sandboxes::list_turns(context, scope, r).await,
             Op::WriteRow(r) => rows::write_row(context, scope, r).await,
             Op::ReadRows(r) => rows::read_rows(context, scope, r).await,
+            Op::ChangeReservations(r) => reservations::change(context, scope, r).await,
+            Op::ReadReservations(r) => reservations::read(context, scope, r).await,
             Op::PutImage(r) => images::put_image(context, scope, r).await,
             Op::Image(r) => images::get_image(context, scope, r).await,
             Op::Images(r) => images::list_images(context, scope, r).await,

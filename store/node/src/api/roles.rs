@@ -75,6 +75,8 @@ fn permission_for(op: &Op) -> Permission {
         | Op::ClaimCursor(_)
         | Op::WriteRow(_)
         | Op::ReadRows(_)
+        | Op::ChangeReservations(_)
+        | Op::ReadReservations(_)
         | Op::PutImage(_)
         | Op::RegisterHost(_)
         | Op::RenewCertificate(_)

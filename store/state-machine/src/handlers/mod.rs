@@ -22,6 +22,7 @@ pub(crate) mod images;
 pub(crate) mod imports;
 pub(crate) mod names;
 pub(crate) mod nodes;
+pub(crate) mod reservations;
 pub(crate) mod retention_rules;
 pub(crate) mod rows;
 pub(crate) mod sandboxes;

@@ -1,9 +1,10 @@
 //! Rows that hosts keep with a sandbox or a domain: writes, transactions and secrets.
 
 use prost::Message;
+use tidepool_proto::reservations::SEALED_ROWS;
 use tidepool_proto::wire::MAX_RECORD;
 use tidepool_proto::wire::request::WriteRow;
-use tidepool_proto::{ErrorKind, SandboxId};
+use tidepool_proto::{ErrorKind, RefusalReason, SandboxId};
 
 use super::sandboxes::{load_owned_sandbox, save_sandbox};
 use super::{
@@ -25,8 +26,25 @@ pub(crate) fn write_domain_row(
     scope: &DomainScope,
 ) -> HandlerResult {
     let owner = keys::of_domain_rows(&scope.owner());
+    check_sealed_row(state, &owner, c)?;
     let old = load_row(state, &owner, &c.key)?;
     accept(Reply::Done, replace_row(&owner, &old, c)?)
+}
+
+/// Refuses a sealed row of reservations for a team whose reservations the store sums up.
+fn check_sealed_row(state: &dyn KvRead, owner: &[u8], c: &WriteRow) -> Result<(), Refusal> {
+    let team = (c.key.strip_prefix(SEALED_ROWS)).and_then(|rest| rest.strip_suffix('/'));
+    if let Some(team) = team.filter(|_| !c.value.is_empty())
+        && state.get(&keys::reserved_sums(owner, team))?.is_some()
+    {
+        // A host of release 0.6 would repeat a conflict for ever.
+        let text = format!("newer hosts count the quota of team {team}; upgrade this host");
+        return Err(Refusal {
+            reason: Some(RefusalReason::OtherReservations),
+            ..Refusal::new(ErrorKind::Unavailable, text)
+        });
+    }
+    Ok(())
 }
 
 pub(crate) fn write_sandbox_row(
@@ -54,7 +72,7 @@ fn put(key: Vec<u8>, value: Vec<u8>) -> Write {
 }
 
 /// A missing row has version 0.
-fn load_row(state: &dyn KvRead, owner: &[u8], key: &str) -> Result<WriteRow, ReadError> {
+pub(super) fn load_row(state: &dyn KvRead, owner: &[u8], key: &str) -> Result<WriteRow, ReadError> {
     let stored = state.get(&keys::row(owner, key))?.unwrap_or_default();
     WriteRow::decode(&*stored).map_err(|e| ReadError(format!("row {key} is damaged: {e}")))
 }

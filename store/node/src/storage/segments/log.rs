@@ -13,6 +13,7 @@ use tidepool_proto::ChunkName;
 use tidepool_proto::body::MAX_BODY_LEN;
 
 use super::SegmentOptions;
+use super::direct::DirectWriter;
 use super::files::{self, SegmentFiles};
 use super::format::{RECORD_HEADER, RecordHeader, SEGMENT_HEADER, SegmentRow};
 use super::index::{self, IndexBatch};
@@ -34,6 +35,7 @@ pub(super) struct SegmentLog {
     /// Locked from writing a batch until it is indexed, and before `rows`.
     /// `None`: recovery found no segment to append to, so the next append creates one.
     pub(super) open: Mutex<Option<OpenSegment>>,
+    direct: Mutex<DirectWriter>,
     /// Held while the index changes.
     pub(super) rows: Mutex<BTreeMap<u32, SegmentRow>>,
     pub(super) quarantined: Mutex<HashSet<ChunkName>>,
@@ -89,6 +91,7 @@ impl SegmentLog {
                 ..options
             },
             open: Mutex::new(None),
+            direct: Mutex::default(),
             rows: Mutex::default(),
             quarantined: Mutex::default(),
             last_removed: Mutex::default(),
@@ -158,7 +161,11 @@ impl SegmentLog {
         };
         let (locations, end) = place_records(open, bodies);
         self.crash_point("before a batch is written")?;
-        if let Err(e) = write_records(&open.file, open.len, bodies, &locations) {
+        let path = self.files.path(open.segment);
+        let write = |slices: &mut [IoSlice<'_>]| {
+            lock(&self.direct).write(&open.file, &path, slices, open.len)
+        };
+        if let Err(e) = write_records(bodies, &locations, write) {
             return Err(self.handle_write_error(open, &e));
         }
         self.crash_point("before a batch is synced")?;
@@ -403,10 +410,9 @@ fn place_records(open: &OpenSegment, bodies: &[(ChunkName, &[u8])]) -> (Vec<Body
 }
 
 fn write_records(
-    file: &File,
-    offset: u64,
     bodies: &[(ChunkName, &[u8])],
     locations: &[BodyLocation],
+    write: impl FnOnce(&mut [IoSlice<'_>]) -> std::io::Result<()>,
 ) -> std::io::Result<()> {
     let headers = bodies
         .iter()
@@ -419,7 +425,7 @@ fn write_records(
             buffer.extend_from_slice(&header);
             buffer.extend_from_slice(body);
         }
-        return files::write_all_at(file, &mut [IoSlice::new(&buffer)], offset);
+        return write(&mut [IoSlice::new(&buffer)]);
     }
     let headers: Vec<_> = headers.collect();
     let mut slices: Vec<IoSlice<'_>> = headers
@@ -427,5 +433,5 @@ fn write_records(
         .zip(bodies)
         .flat_map(|(header, (_, body))| [IoSlice::new(header), IoSlice::new(body)])
         .collect();
-    files::write_all_at(file, &mut slices, offset)
+    write(&mut slices)
 }

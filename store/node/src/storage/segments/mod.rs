@@ -11,6 +11,7 @@
 //! - an index entry is durably gone before its record is punched out or its segment removed;
 //! - a failed sync or write stops the node, unless an append only found the disk full.
 
+mod direct;
 mod files;
 mod format;
 mod index;

@@ -1,0 +1,42 @@
+//! Reads and stores chunk bodies for a host in the node's own process, without the network.
+
+use std::sync::Weak;
+
+use bytes::Bytes;
+use tidepool_proto::wire::request;
+use tidepool_proto::{ChunkName, NodeId};
+use tidepool_store_client::{OwnNode, OwnPut};
+
+use crate::api::chunks::put_bodies;
+use crate::context::NodeContext;
+
+/// Reaches the bodies that one node has. It does not keep the node alive.
+#[derive(Clone)]
+pub struct OwnBodies(pub(crate) Weak<NodeContext>);
+
+impl OwnBodies {
+    /// Returns a body, which may be damaged. Blocks.
+    ///
+    /// Ask a client for a missing or damaged one: it finds other replicas, and starts the repair.
+    pub fn read_unverified(&self, name: &ChunkName) -> Option<Bytes> {
+        self.0.upgrade()?.bodies.store.get_unverified(name).ok()?
+    }
+}
+
+impl OwnNode for OwnBodies {
+    /// A stopped node has an id that no node has.
+    fn id(&self) -> NodeId {
+        self.0
+            .upgrade()
+            .map_or(NodeId(0), |context| context.node_id)
+    }
+
+    fn put(&self, request: request::Put, bodies: Vec<Bytes>) -> OwnPut {
+        let context = self.0.upgrade();
+        Box::pin(async move {
+            let context = context.filter(|context| !context.driver.is_stuck())?;
+            context.counters.add_request();
+            put_bodies(&context, request, bodies).await.ok()
+        })
+    }
+}

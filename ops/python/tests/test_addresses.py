@@ -4,7 +4,7 @@ import asyncio
 from contextlib import closing, suppress
 
 import pytest
-from cluster import HOSTS
+from cluster import HOSTS, SOCKETS
 from counter import PORT, ask_counter, start_counter
 
 from tidepool import Client, InvalidError
@@ -42,3 +42,12 @@ async def test_host_name_leads_to_commands_and_ports(sandbox):
 def test_malformed_address_is_refused(address):
     with pytest.raises(InvalidError, match="neither HOST:PORT nor"):
         Client([address])
+
+
+def test_clients_spread_over_hosts_and_keep_the_order_of_sockets():
+    def find_first(addresses):
+        with Client(addresses) as client:
+            return client._api.endpoints[0].address
+
+    assert {find_first(HOSTS) for _ in range(60)} == set(HOSTS)
+    assert {find_first([SOCKETS[0], *HOSTS]) for _ in range(10)} == {SOCKETS[0]}

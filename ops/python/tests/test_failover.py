@@ -17,6 +17,12 @@ from tidepool.output import collect_result
 WAIT = "echo waiting; until [ -e go ]; do sleep 0.1; done"
 
 
+@pytest.fixture(autouse=True)
+def keep_order_of_hosts(monkeypatch):
+    """These tests choose the host that gets a request."""
+    monkeypatch.setattr("tidepool.hosts.spread", list)
+
+
 async def order_hosts(sandbox, addresses, own_first):
     """Sorts addresses by whether their host runs the sandbox."""
     host, is_own = (await sandbox.describe()).host, {}

@@ -5,6 +5,8 @@
 
 import asyncio
 import math
+import os
+import random
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import aclosing, suppress
@@ -19,18 +21,30 @@ LEARN_PAUSE_S = 60.0
 LEARN_TIME_S = 1.0
 
 
+def spread(endpoints: Sequence[Endpoint]) -> list[Endpoint]:
+    """Shuffles hosts on the network, so that many clients do not all ask the first host."""
+    if not all(endpoint.tls for endpoint in endpoints):
+        return list(endpoints)
+    # The module's own generator belongs to the program, which may have seeded it.
+    return random.SystemRandom().sample(endpoints, len(endpoints))
+
+
 class Hosts:
     def __init__(self, named: Sequence[Endpoint]) -> None:
         self.named = tuple(named)
         self.spares: list[Endpoint] = []
         """The other hosts of the cluster. They get requests only while all named hosts are down."""
-        self._order = list(named)
+        self._order = spread(named)
+        self._pid = os.getpid()
         self._down: set[Endpoint] = set()
         self._learned: dict[str, Endpoint] = {}
         self._learned_at = -math.inf
 
     def list_in_order(self) -> list[Endpoint]:
         """The first host gets the next request."""
+        if self._pid != os.getpid():
+            self._pid = os.getpid()
+            self._order = sorted(spread(self._order), key=lambda endpoint: endpoint in self._down)
         if len(self._down) == len(self.named):
             return self.spares + self._order
         return self._order + self.spares

@@ -169,6 +169,25 @@ fn sleep_bench_times_a_wake() {
 }
 
 #[test]
+fn ceilings_bench_counts_overlaps_and_reads() {
+    let mut bench = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/bench"));
+    let binaries = program("tidepool-host").with_file_name("");
+    bench.arg("ceilings").arg("--binaries").arg(&binaries);
+    bench.arg("--baseline").arg(&binaries);
+    let mut options = "--rounds=1 --threads=50 --turns=1 --starts=8 --delay-s=2".to_owned();
+    options += " --sync-ms=2 --burst=2 --silence-s=1 --megabytes=8";
+    let mut figures = "crowd_dump_ratio first_command_reads".to_owned();
+    if is_long_run() {
+        figures += " parallel_forks parallel_failovers quota_ratio creation_syncs_ratio";
+        figures += " commit_cpu_ratio node_thread_ratio read_all_cpu_ratio";
+    } else {
+        options += " --parts=crowd,reads";
+    }
+    let report = run_command(bench, &options, &figures);
+    assert!(report["silent_command_reads"].is_number(), "{report}");
+}
+
+#[test]
 fn month_bench_compares_two_clusters_and_runs_episodes_on_a_small_disk() {
     let mut bench = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/bench"));
     bench.args(["month", "--binaries"]);

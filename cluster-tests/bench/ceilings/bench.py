@@ -1,0 +1,145 @@
+"""Measures on a small machine what limits large hosts and clusters. It needs root, and runs alone.
+
+crowd: the daemon's CPU time for a turn with a dump, beside many sleeping threads and beside none.
+slots: the forks of one request, and the failovers, that overlap on a host that counts 64 CPUs.
+    runc and CRIU start late, so that the real CPUs limit nothing.
+syncs: three store nodes whose syncs are slow. It times a creation while eight sandboxes keep
+    writing, beside the baseline, and a burst of creations and removals with and without a quota.
+reads: the look-ups in the store for a silent command that another host relays.
+data: the CPU time of the whole machine for the commit of a file of random bytes, and for a restore
+    and a read of as much memory, beside the baseline. The host has its own store.
+
+The baseline is release 0.6. For that release's own figures of the other parts, name its programs
+with --binaries.
+"""
+
+import argparse
+import json
+import os
+import signal
+import statistics
+import subprocess
+import sys
+from pathlib import Path
+
+from machine import BenchError, say
+from options import choose_from, choose_programs, find_directory
+
+from data import measure_data
+from large_host import measure_crowd, measure_slots
+from launcher import isolate_network
+from stages import open_stage
+from waits import count_creation_syncs, count_silent_reads, measure_quota, start_slow_cluster
+
+OPS = Path(__file__).resolve().parents[3] / "ops"
+BASELINE = "e81ee169"
+PARTS = ["crowd", "slots", "syncs", "reads", "data"]
+# Each option with its default and its meaning.
+SIZES = {
+    "--rounds": (3, "of syncs and data; the median counts"),
+    "--threads": (20_000, "in crowd"),
+    "--turns": (15, "in each round of crowd"),
+    "--starts": (48, "the forks, and the failovers, in slots"),
+    "--delay-s": (8, "of runc and CRIU in slots"),
+    "--sync-ms": (50, "the time that is added to each sync"),
+    "--burst": (32, "the creations at once in syncs"),
+    "--silence-s": (10, "of the command in reads"),
+    "--megabytes": (1000, "in data"),
+}
+
+
+def parse_size(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"{text!r} is no number from 1 on")
+    return int(text)
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        "ops/bench ceilings", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("--binaries", type=find_directory, help="instead of the optimised build")
+    parser.add_argument("--baseline", type=find_directory, help="instead of that of release 0.6")
+    parser.add_argument("--parts", type=choose_from(PARTS), default=PARTS, help="with commas")
+    for name, (default, meaning) in SIZES.items():
+        parser.add_argument(name, type=parse_size, default=default, help=f"{meaning} [{default}]")
+    parser.add_argument("--json", action="store_true", help="end with one line of JSON")
+    return parser.parse_args()
+
+
+def compare_syncs(options: argparse.Namespace, root: Path) -> dict[str, float]:
+    with open_stage(options.baseline, root) as stage:
+        hosts = start_slow_cluster(stage, options.sync_ms)
+        old = count_creation_syncs(hosts, options.sync_ms, options.rounds)
+    with open_stage(options.binaries, root) as stage:
+        hosts = start_slow_cluster(stage, options.sync_ms)
+        quota = measure_quota(stage, hosts, options.burst, options.rounds)
+        new = count_creation_syncs(hosts, options.sync_ms, options.rounds)
+    return {"creation_syncs_ratio": new / old, "creation_syncs": new, **quota}
+
+
+def compare_data(options: argparse.Namespace, root: Path) -> dict[str, float]:
+    def measure(binaries: Path) -> dict[str, float]:
+        with open_stage(binaries, root) as stage:
+            return measure_data(stage, options.megabytes)
+
+    rounds = [(measure(options.baseline), measure(options.binaries)) for _ in range(options.rounds)]
+    figures = {}
+    for name in rounds[0][0]:
+        old, new = (statistics.median(pair[side][name] for pair in rounds) for side in (0, 1))
+        figures |= {f"{name}_ratio": new / old, f"{name}_s": new, f"{name}_baseline_s": old}
+    return figures
+
+
+def run_part(part: str, options: argparse.Namespace, root: Path) -> dict[str, float]:
+    if part == "syncs":
+        return compare_syncs(options, root)
+    if part == "data":
+        return compare_data(options, root)
+    with open_stage(options.binaries, root) as stage:
+        if part == "crowd":
+            return measure_crowd(stage, options.threads, options.turns)
+        if part == "slots":
+            return measure_slots(stage, options.starts, options.delay_s)
+        return count_silent_reads(stage, options.silence_s)
+
+
+def ask_script(name: str, *arguments: str) -> Path:
+    return Path(subprocess.check_output([OPS / name, *arguments], text=True).strip())
+
+
+def main() -> int:
+    options = parse_options()
+    if os.geteuid() != 0:
+        raise BenchError("the benchmark runs sandboxes, so it needs root")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    root = ask_script("rootfs", "lean")
+    if not options.baseline and {"syncs", "data"} & set(options.parts):
+        options.baseline = ask_script("lib/build-release", "--optimised", BASELINE) / "bin"
+    choose_programs()
+    isolate_network()
+    figures: dict[str, float] = {}
+    errors: dict[str, str] = {}
+    for part in options.parts:
+        say(f"part {part}")
+        try:
+            measured = run_part(part, options, root)
+        except (BenchError, OSError) as error:
+            say(f"error: {error}")
+            errors[part] = str(error)
+            continue
+        for name, value in measured.items():
+            figures[name] = round(value, 3)
+            print(f"{name:32}{figures[name]}", flush=True)
+    if options.json:
+        print(json.dumps({**figures, "errors": errors}))
+    return 1 if errors else 0
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except (BenchError, OSError, subprocess.CalledProcessError) as failure:
+        sys.exit(f"error: {failure}")
+    except KeyboardInterrupt:
+        sys.exit(130)

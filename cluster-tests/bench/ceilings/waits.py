@@ -71,7 +71,7 @@ def measure_quota(stage: Stage, hosts: list[Api], count: int, rounds: int) -> di
     def run_burst(team: str) -> None:
         def create(number: int) -> None:
             place = number % len(hosts)
-            ids[number] = hosts[place].create(f"{team}/box-{number}", IMAGE, host=f"host-{place}")
+            ids[number] = hosts[place].create(f"{team}~box-{number}", IMAGE, host=f"host-{place}")
 
         ids: dict[int, str] = {}
         run_together(create, range(count))

@@ -230,6 +230,56 @@ async fn write_without_space_stalls_until_space_is_freed() {
     node.shutdown().await;
 }
 
+/// The log is synced in the background, so a sync may follow a write that found no space.
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_writers_without_space_go_on_after_space_is_freed() {
+    let dir = temp();
+    let disk = small_ext4(dir.path(), 200);
+    let config = NodeConfig {
+        reserve_bytes: 0,
+        runs_upkeep: false,
+        ..NodeConfig::embedded(disk.0.join("data"))
+    };
+    let node = Node::start(config).await.unwrap();
+    let c = client(&node).await;
+    let ids = [1, 2, 3, 4, 5, 6, 7, 8].map(sandbox_id);
+    for id in ids {
+        c.create_sandbox(id, &id.to_string(), vec![]).await.unwrap();
+    }
+    let filler = disk.0.join("filler");
+    fs::write(&filler, vec![1; 200 << 20]).unwrap_err();
+    let (freed, is_freed) = tokio::sync::watch::channel(false);
+    let mut writers = tokio::task::JoinSet::new();
+    for id in ids {
+        let (c, is_freed) = (c.clone(), is_freed.clone());
+        writers.spawn(async move {
+            let mut turn = 1;
+            loop {
+                let is_last = *is_freed.borrow();
+                match c.commit(large_commit(id, turn)).await {
+                    Ok(()) if is_last => return,
+                    Ok(()) => turn += 1,
+                    Err(e) => assert_eq!(e.kind(), ErrorKind::Unavailable, "{e}"),
+                }
+                tokio::task::yield_now().await;
+            }
+        });
+    }
+    let recovery = async {
+        while !node.stats().full {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        fs::remove_file(&filler).unwrap();
+        freed.send_replace(true);
+        writers.join_all().await;
+    };
+    tokio::select! {
+        () = recovery => {}
+        why = node.failed() => panic!("{why}"),
+    }
+    node.shutdown().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn failing_disk_stops_node_and_loses_nothing_acknowledged() {
     // The disk image is larger than the tmpfs that holds it, so later writes get an I/O error.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tidepool_proto::reservations::{Reservation, encode_items, name_sealed_row};
+use tidepool_proto::reservations::{Reservation, decode_items, encode_items, name_sealed_row};
 use tidepool_proto::wire::request::change_reservations::Change;
 use tidepool_proto::wire::request::{ChangeReservations, WriteRow};
 use tidepool_proto::{RefusalReason, SandboxId};
@@ -71,6 +71,18 @@ fn quota_is_exact_and_nothing_stays_after_the_last_release() {
         assert_eq!(apply(state, Change::Release, id, 0), None);
     }
     assert!(state.0.is_empty() && cleared.0.is_empty());
+}
+
+#[test]
+fn late_release_spares_a_younger_reservation() {
+    let state = &mut Memory::default();
+    let mut younger = build(Change::Reserve, 1, 10);
+    let mut items = decode_items(&younger.items).unwrap();
+    items.values_mut().for_each(|item| item.since_ms += 1);
+    younger.items = encode_items(&items).into();
+    assert_eq!(run(state, Op::ChangeReservations(younger)), None);
+    assert_eq!(apply(state, Change::Release, 1, 10), None);
+    assert_eq!(apply(state, Change::Reserve, 2, 1), BEYOND);
 }
 
 #[test]

@@ -152,8 +152,13 @@ impl ExecRelay {
         }
         match attempt {
             Ok(Attempt::Refused(_)) => Ok(None),
-            // Another sandbox may have the name by now.
-            Err(e) if e.kind == ErrorKind::NotFound && !self.has_started => Ok(None),
+            // Another sandbox may have the name by now, and another host the sandbox.
+            Err(e)
+                if matches!(e.kind, ErrorKind::NotFound | ErrorKind::Unavailable)
+                    && !self.has_started =>
+            {
+                Ok(None)
+            }
             attempt => attempt.map(Some),
         }
     }
@@ -194,8 +199,10 @@ impl ExecRelay {
     ) -> Result<Attempt> {
         let call = calls::run_exec(&remote.id.to_string(), &self.request);
         let headers = Vec::from_iter(self.owner.as_deref().map(|owner| (OWNER, owner)));
+        // A command with input is hung up if its first request loses its connection.
+        let may_repeat = !self.request.is_interactive();
         let response = tokio::select! {
-            response = membership.peers.ask_and_keep(remote.addr, &call, &headers) => response,
+            response = membership.peers.ask_and_keep(remote.addr, &call, &headers, may_repeat) => response,
             // A host whose disk hangs may take the request and never respond.
             moved = wait_for_departure(&self.host, remote, patience) => Err(moved),
         };

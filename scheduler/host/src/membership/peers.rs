@@ -58,16 +58,17 @@ impl Peers {
         response.await.map_err(|e| self.note_failure(addr, e))
     }
 
-    /// As [`Self::ask`], for a request that may be repeated. It takes a kept connection if there is
-    /// one, and returns the connection, which the caller may keep again.
+    /// As [`Self::ask`], and returns the connection, which the caller may keep. With `may_repeat`,
+    /// it first tries a kept connection.
     pub(crate) async fn ask_and_keep<T>(
         &self,
         addr: SocketAddr,
         call: &Call<T>,
         headers: &[(HeaderName, &str)],
+        may_repeat: bool,
     ) -> Result<(T, Connection)> {
         let client = self.prepare_client(addr, headers);
-        if let Some(mut connection) = self.kept.take_connection(addr) {
+        if may_repeat && let Some(mut connection) = self.kept.take_connection(addr) {
             match tokio::time::timeout(KEPT_PATIENCE, client.ask_on(&mut connection, call)).await {
                 Ok(Ok(response)) => return Ok((response, connection)),
                 Ok(Err(refusal @ ClientError::Api { .. })) => return Err(refusal.into()),

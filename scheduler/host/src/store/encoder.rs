@@ -77,7 +77,13 @@ impl Encoder {
             self.encode_one(&mut buffer, *chunk);
             places.push((*chunk.name, start..buffer.len()));
         }
-        let all = Bytes::from_owner(LentBuffer(buffer, Arc::downgrade(&self.spares)));
+        let is_sparse = buffer.len() < buffer.capacity() / 2;
+        let lent = LentBuffer(buffer, Arc::downgrade(&self.spares));
+        // The queue for a slow replica counts its bodies, and must not hold far larger buffers.
+        let all = match is_sparse {
+            true => Bytes::copy_from_slice(lent.as_ref()),
+            false => Bytes::from_owner(lent),
+        };
         Vec::from_iter(places.into_iter().map(|(name, at)| (name, all.slice(at))))
     }
 

@@ -16,6 +16,7 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use rocksdb::{
@@ -88,6 +89,17 @@ pub struct Db {
     /// their read has a fixed view, so that no swap comes between. They call nothing else
     /// meanwhile.
     in_second_slot: Arc<RwLock<BTreeSet<GroupId>>>,
+    full_writes: Arc<FullWrites>,
+}
+
+/// The writes that have found the disk full.
+#[derive(Default)]
+struct FullWrites {
+    count: AtomicU64,
+    /// So many of them came before a write that succeeded.
+    outlived: AtomicU64,
+    /// Shared during each write, until its result is counted.
+    writing: parking_lot::RwLock<()>,
 }
 
 fn table_options(cache: &Cache) -> Options {
@@ -144,6 +156,7 @@ impl Db {
             rocks: Arc::new(rocks),
             path: Arc::new(path.to_owned()),
             in_second_slot: Arc::default(),
+            full_writes: Arc::default(),
         };
         let slots = db.load_slots().map_err(|e| {
             StoreError::Damaged(format!(
@@ -219,11 +232,28 @@ impl Db {
     pub fn write(&self, batch: WriteBatch, sync: bool) -> Result<(), DbError> {
         let mut options = WriteOptions::default();
         options.set_sync(sync);
-        Ok(self.rocks.write_opt(batch, &options)?)
+        let full = &self.full_writes;
+        let _writing = full.writing.read();
+        let before = full.count.load(SeqCst);
+        let written = self.rocks.write_opt(batch, &options).map_err(DbError::from);
+        match written {
+            Ok(()) => _ = full.outlived.fetch_max(before, SeqCst),
+            Err(DbError::Full(_)) => _ = full.count.fetch_add(1, SeqCst),
+            Err(_) => {}
+        }
+        written
     }
 
     /// Makes all earlier writes durable.
     pub fn sync_log(&self) -> Result<(), DbError> {
+        let full = &self.full_writes;
+        let no_write = full.writing.write();
+        let is_full = full.count.load(SeqCst) > full.outlived.load(SeqCst);
+        drop(no_write);
+        // After a full disk, a plain sync would fail for good. A write fails until there is space.
+        if is_full {
+            return self.write(WriteBatch::default(), true);
+        }
         Ok(self.rocks.flush_wal(true)?)
     }
 

@@ -98,7 +98,9 @@ pub(crate) fn change_reservations(
             Change::Reserve => Some(item),
             Change::Insist => old.or(Some(item)),
             Change::ReleaseUnchanged => old.filter(|old| *old != item),
-            Change::Release | Change::Clear => None,
+            // A release may arrive after its sender has given up, and the sandbox has started again.
+            Change::Release => old.filter(|old| old.since_ms > item.since_ms),
+            Change::Clear => None,
         };
         has_grown |= change == Change::Reserve && !old.is_some_and(|old| old.covers(item));
         sums.add(old, -1);

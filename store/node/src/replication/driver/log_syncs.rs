@@ -27,12 +27,16 @@ struct Log {
 }
 
 impl Log {
-    /// Makes `wanted` durable, with all batches that are written by then.
+    /// Makes `wanted` durable, with all batches that are written by then, unless the disk is full.
     fn sync_up_to(&self, wanted: BatchNo) -> Progress {
         let mut progress = self.progress.lock();
         if progress.clone()? < wanted {
             let written = BatchNo(self.written.load(Ordering::SeqCst));
-            *progress = self.db.sync_log().map(|()| written);
+            match self.db.sync_log() {
+                // The batch becomes late, so the driver tries again.
+                Err(DbError::Full(_)) => {}
+                synced => *progress = synced.map(|()| written),
+            }
         }
         progress.clone()
     }
@@ -95,10 +99,11 @@ impl LogSyncs {
         (written_at.elapsed() > MAX_WAIT).then(|| self.log.sync_up_to(*batch))
     }
 
-    /// Blocks until all batches are durable, if any is pending.
+    /// Blocks until all batches are durable, if any is pending. Returns `None` on a full disk too.
     pub(super) fn wait_for_all(&self) -> Option<Progress> {
         let (batch, _) = self.pending.back()?;
-        Some(self.log.sync_up_to(*batch))
+        let progress = self.log.sync_up_to(*batch);
+        (!progress.as_ref().is_ok_and(|durable| durable < batch)).then_some(progress)
     }
 }
 

@@ -20,7 +20,8 @@ method:
     the median of three rounds that alternate between the clusters, after one request that is not
     counted. The start of a host includes the 3 s after it.
   - `heap`: One host is asked for the episodes, and another one runs them, four at a time. Nobody
-    lists sandboxes. The heap is what malloc has handed out, without the memory of RocksDB.
+    lists sandboxes. The heap is what malloc has handed out, at its least in 30 s without
+    requests. It leaves out the store's bounded caches: RocksDB, raft's logs and the recent links.
   - `fetches`: The image is a Debian root with Python, filled up with files of random bytes. The
     second image has other bytes in 5 % of its size, and is read after all of the first one. A share
     is the bytes that the host receives, divided by the size of the image.
@@ -55,7 +56,7 @@ SIZES = {
     "--images": (50_000, "of the old cluster"),
     "--sandboxes": (100_000, "the stopped ones of the old cluster"),
     "--requests": (20, "the episodes in each round of ages"),
-    "--idle-s": (30, "the time in which the idle bytes are counted"),
+    "--idle-s": (30, "the time for the idle bytes, and for each rest of the heaps"),
     "--episodes": (5000, "in heap"),
     "--image-mb": (1000, "the size of an image in fetches"),
     "--disks": (10, "the size of all images in disk, as a multiple of the host's disk"),
@@ -104,7 +105,7 @@ def run_part(part: str, options: argparse.Namespace, root: Path) -> dict[str, fl
             return measure_ages(options, work, root, daemons)
         site = Site(options.binaries, work / part, daemons)
         if part == "heap":
-            return measure_heaps(site, root, options.episodes)
+            return measure_heaps(site, root, options.episodes, options.idle_s)
         site.start_store()
         site.add_host("front", "--no-sandboxes")
         if part == "fetches":

@@ -44,7 +44,8 @@ class Site:
 
     @contextmanager
     def _preload(self, name: str) -> Iterator[None]:
-        added = {"LD_PRELOAD": self.heap_library, "HEAP_FILE": self.directory / f"{name}.heap"}
+        added: dict[str, object] = {"LD_PRELOAD": self.heap_library, "HEAP_FILE": self.directory / f"{name}.heap"}
+        added |= {"RUST_LOG": "info,caches=trace", "NO_COLOR": "1"}
         if self.heap_library:
             os.environ.update({variable: str(value) for variable, value in added.items()})
         try:

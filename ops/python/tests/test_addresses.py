@@ -7,7 +7,7 @@ import pytest
 from cluster import HOSTS, SOCKETS
 from counter import PORT, ask_counter, start_counter
 
-from tidepool import Client, InvalidError
+from tidepool import AsyncClient, Client, InvalidError
 
 
 async def copy_bytes(reader, writer):
@@ -44,10 +44,10 @@ def test_malformed_address_is_refused(address):
         Client([address])
 
 
-def test_clients_spread_over_hosts_and_keep_the_order_of_sockets():
-    def find_first(addresses):
-        with Client(addresses) as client:
+async def test_clients_spread_over_hosts_and_keep_the_order_of_sockets():
+    async def find_first(addresses):
+        async with AsyncClient(addresses) as client:
             return client._api.endpoints[0].address
 
-    assert {find_first(HOSTS) for _ in range(60)} == set(HOSTS)
-    assert {find_first([SOCKETS[0], *HOSTS]) for _ in range(10)} == {SOCKETS[0]}
+    assert {await find_first(HOSTS) for _ in range(60)} == set(HOSTS)
+    assert {await find_first([SOCKETS[0], *HOSTS]) for _ in range(10)} == {SOCKETS[0]}

@@ -23,7 +23,7 @@ LEARN_TIME_S = 1.0
 
 def spread(endpoints: Sequence[Endpoint]) -> list[Endpoint]:
     """Shuffles hosts on the network, so that many clients do not all ask the first host."""
-    if not all(endpoint.tls for endpoint in endpoints):
+    if len(endpoints) < 2 or not all(endpoint.tls for endpoint in endpoints):
         return list(endpoints)
     # The module's own generator belongs to the program, which may have seeded it.
     return random.SystemRandom().sample(endpoints, len(endpoints))

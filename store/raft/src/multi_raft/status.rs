@@ -39,6 +39,12 @@ impl<D: Disk> MultiRaft<D> {
         })
     }
 
+    /// Estimates the memory of all logs, in bytes.
+    pub fn estimate_log_memory(&self) -> usize {
+        let replicas = self.replicas.values();
+        replicas.map(|r| r.raft.estimate_log_memory()).sum()
+    }
+
     /// Returns the applied position and members for a snapshot view opened now. Returns `None`
     /// while a batch waits for disk space, because the state lacks applied entries then.
     pub fn view_point(&self, group: GroupId) -> Option<ViewPoint> {

@@ -143,6 +143,14 @@ impl MemoryLog {
         }
     }
 
+    /// Estimates the memory of the log, with the allocator's 16 bytes for each block.
+    pub(super) fn estimate_memory(&self) -> usize {
+        let blocks = self.entries.iter().flat_map(|e| [&e.data, &e.context]);
+        let used = blocks.filter(|block| !block.is_empty());
+        let contents: usize = used.map(|block| block.capacity() + 16).sum();
+        contents + self.entries.capacity() * size_of::<Entry>()
+    }
+
     /// Removes all entries up to `index`, which must be applied.
     pub(super) fn compact_to(&mut self, index: LogIndex) {
         while let Some(first) = self.entries.front()

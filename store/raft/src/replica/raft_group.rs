@@ -305,6 +305,10 @@ impl RaftGroup {
         self.raw.store().size().entries as u64
     }
 
+    pub(crate) fn estimate_log_memory(&self) -> usize {
+        self.raw.store().estimate_memory()
+    }
+
     /// Returns how many committed entries a member lacks. Only a leader knows.
     ///
     /// The result is `None` for a non-member, a silent member, and a member with an empty log. The

@@ -20,6 +20,16 @@ struct Known {
     names: usize,
 }
 
+impl Known {
+    /// A table has a seventh more slots than its capacity, and the allocator takes 16 bytes a block.
+    fn estimate_memory(&self) -> usize {
+        let slot = size_of::<(ChunkName, Vec<ChunkName>)>() + 1;
+        let used = self.links.values().filter(|links| !links.is_empty());
+        let lists: usize = used.map(|links| size_of_val(&links[..]) + 16).sum();
+        lists + self.links.capacity() * 8 / 7 * slot
+    }
+}
+
 impl RecentLinks {
     pub(super) fn insert(&self, chunks: &HashMap<ChunkName, Vec<ChunkName>>) {
         let names: usize = chunks.values().map(|links| 1 + links.len()).sum();
@@ -33,6 +43,8 @@ impl RecentLinks {
         }
         known.names += names;
         known.links.extend(chunks.clone());
+        // `ops/bench month` reads this line.
+        tracing::trace!(target: "caches", recent_links = known.estimate_memory());
     }
 
     /// Takes the known chunks out of `names`, and returns their links.

@@ -161,6 +161,8 @@ impl<T: Transport + 'static> Driver<T> {
             self.run_actions();
             if is_tick {
                 self.publish_statuses();
+                // `ops/bench month` reads this line.
+                tracing::trace!(target: "caches", raft_logs = self.core.estimate_log_memory());
             }
         }
         // Finish the requests that were accepted before the stop, as far as possible.

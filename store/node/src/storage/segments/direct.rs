@@ -12,16 +12,24 @@ use super::files::write_all_at;
 
 /// A smaller batch stays in the page cache: its chunks are often read soon.
 const LEAST_BYTES: u64 = 1 << 20;
+/// Larger bodies are packs of memory, which the next fork or restore reads back whole.
+const MOST_MEAN_BODY_BYTES: u64 = 128 << 10;
 /// A multiple of every size of pages and sectors, so no page is written in both ways.
 const ALIGNMENT: usize = 64 << 10;
 const BUFFER_BYTES: usize = 4 << 20;
+
+/// Whether a batch of so many bytes and bodies is written directly.
+pub(super) fn bypasses_cache(bytes: u64, bodies: usize) -> bool {
+    (LEAST_BYTES..=MOST_MEAN_BODY_BYTES * bodies as u64).contains(&bytes)
+}
 
 /// Keeps the aligned buffer that direct writes need.
 #[derive(Default)]
 pub(super) struct DirectWriter(Vec<u8>);
 
 impl DirectWriter {
-    /// Writes all slices at `offset` of `file`, which lies at `path`. They still need a sync.
+    /// Writes a batch that [`bypasses_cache`] at `offset` of `file`, which lies at `path`. It still
+    /// needs a sync.
     pub(super) fn write(
         &mut self,
         file: &File,
@@ -34,9 +42,7 @@ impl DirectWriter {
         options
             .write(true)
             .custom_flags(OFlags::DIRECT.bits() as i32);
-        if end - offset >= LEAST_BYTES
-            && let Ok(direct) = options.open(path)
-        {
+        if let Ok(direct) = options.open(path) {
             match self.write_in_parts(file, &direct, slices, offset..end) {
                 // Some file systems take the flag, and refuse the write.
                 Err(e) if e.kind() == io::ErrorKind::InvalidInput => {}
@@ -95,7 +101,7 @@ mod tests {
         let file = File::create_new(&path).unwrap();
         let mut writer = DirectWriter::default();
         let mut wanted = Vec::new();
-        for len in [2 << 20, 33, (9 << 20) + 1, (1 << 20) + 70_000, 1 << 20] {
+        for len in [2 << 20, (9 << 20) + 1, (1 << 20) + 70_000, 1 << 20] {
             let mut batch = vec![0; len];
             rand::fill(&mut batch[..]);
             let mut slices = Vec::from_iter(batch.chunks(50_001).map(IoSlice::new));

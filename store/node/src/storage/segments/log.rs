@@ -13,7 +13,7 @@ use tidepool_proto::ChunkName;
 use tidepool_proto::body::MAX_BODY_LEN;
 
 use super::SegmentOptions;
-use super::direct::DirectWriter;
+use super::direct::{DirectWriter, bypasses_cache};
 use super::files::{self, SegmentFiles};
 use super::format::{RECORD_HEADER, RecordHeader, SEGMENT_HEADER, SegmentRow};
 use super::index::{self, IndexBatch};
@@ -162,8 +162,10 @@ impl SegmentLog {
         let (locations, end) = place_records(open, bodies);
         self.crash_point("before a batch is written")?;
         let path = self.files.path(open.segment);
-        let write = |slices: &mut [IoSlice<'_>]| {
-            lock(&self.direct).write(&open.file, &path, slices, open.len)
+        let write = |slices: &mut [IoSlice<'_>]| match bypasses_cache(end - open.len, bodies.len())
+        {
+            true => lock(&self.direct).write(&open.file, &path, slices, open.len),
+            false => files::write_all_at(&open.file, slices, open.len),
         };
         if let Err(e) = write_records(bodies, &locations, write) {
             return Err(self.handle_write_error(open, &e));

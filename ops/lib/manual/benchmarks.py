@@ -14,6 +14,8 @@ RATIOS = runpy.run_path(str(ROOT / "cluster-tests/bench/checkpoint/figures.py"))
 
 # The label, the figure and its field.
 PLAIN_CELLS = 3
+# The README's further column is from a run without some shortcuts.
+README_COLUMNS = 3
 
 
 def format_number(number: float) -> str:
@@ -67,12 +69,13 @@ def split_rows(page: str) -> list[tuple[str, list[str]]]:
     return [(line, line[2:-2].split(" | ") if line.startswith("| ") else []) for line in lines]
 
 
-def replace_rows(page: Path, new: dict[str, list[str]]) -> None:
+def replace_rows(page: Path, new: dict[str, list[str]], columns: int | None = None) -> None:
+    """Leaves the last cell of a new row out, and all cells after so many columns."""
     lines = []
     for line, cells in split_rows(page.read_text()):
         # A row of two cells explains a figure, and has none.
         if len(cells) > 2 and cells[0] in new:
-            figures = new[cells[0]][:-1][: len(cells)]
+            figures = new[cells[0]][:-1][: columns or len(cells)]
             line = f"| {' | '.join(figures + cells[len(figures) :])} |"
         lines.append(line)
     page.write_text("\n".join(lines) + "\n")
@@ -90,9 +93,12 @@ def fill_in_figures(output: str) -> None:
         raise ManualError("this run has --workspace-files, and the page needs the default")
     if result.get("network") is False or result.get("ray"):
         raise ManualError("this run has --no-network or --ray, and the tables need the default")
+    if result.get("without_shortcut"):
+        raise ManualError("this run has --without-shortcut, and the tables need the default")
     page = ROOT / "docs/benchmarks.md"
     measured = find_measured_rows(page.read_text(), result)
     if not measured:
         raise ManualError("docs/benchmarks.md has no row for any field of this result")
-    for changed in (page, ROOT / "README.md"):
-        replace_rows(changed, {cells[0]: fill_row(cells, result) for cells in measured})
+    rows = {cells[0]: fill_row(cells, result) for cells in measured}
+    replace_rows(page, rows)
+    replace_rows(ROOT / "README.md", rows, README_COLUMNS)

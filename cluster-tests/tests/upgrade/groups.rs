@@ -118,8 +118,11 @@ fn write_groups_with_needs(host: &TestHost, needs: &[&str]) {
     run_line(host, "sandbox rm resized writer");
 }
 
+/// Stands for a host of the release in a newer cluster.
 fn downgrade(host: &mut TestHost, commit: &str) {
     host.stop();
+    // The release's store node would refuse the newer features, of which these groups use none.
+    std::fs::remove_file(host.state().join("store/features.json")).unwrap();
     host.clear_options();
     host.use_release(Some(&Release::find(commit)));
     host.start();

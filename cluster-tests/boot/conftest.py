@@ -75,7 +75,9 @@ def stores(cloud):
     for store in stores:
         store.wait_for_cloud_init()
         assert "store" not in store.run("ls /var/lib/tidepool").replace("store.id", "")
-    wait_until("all data has three copies", lambda: "on 3 nodes" in stores[0].run("tidepool status"))
+    wait_until(
+        "all data has three copies", lambda: "on 3 nodes" in stores[0].run("tidepool status")
+    )
     stores[0].run("tidepool image import base /srv/image")
     cloud.values["SPOT_TOKEN"] = stores[0].run("tidepool -q host invite --spot")
     return stores

@@ -73,8 +73,8 @@ class Machine:
         inside = self._connect(number)
         for group in self._cgroups:
             make_cgroup(group)
-        init = ["unshare", *NAMESPACES, "--fork", "--kill-child", HERE / "enter", *self._enter]
-        cloud = [sys.executable, HERE / "cloud.py", str(METADATA_PORT), "notice"]
+        init = ["unshare", *NAMESPACES, "--fork", "--kill-child", f"{HERE}/enter", *self._enter]
+        cloud = [sys.executable, f"{HERE}/cloud.py", str(METADATA_PORT), "notice"]
         variables = os.environ | {"GROUPS_TO_JOIN": " ".join(map(str, self._cgroups))}
         with (directory / "log").open("w") as log:
             for command in (["sh", "-ec", JOIN_CGROUPS, "sh", *inside, *init], [*inside, *cloud]):
@@ -103,7 +103,9 @@ class Machine:
 
     def _has_systemd(self) -> bool:
         if self._processes[0].poll() is not None:
-            raise RuntimeError(f"{self.name} does not boot: {(self._directory / 'log').read_text()}")
+            raise RuntimeError(
+                f"{self.name} does not boot: {(self._directory / 'log').read_text()}"
+            )
         return Path(f"/proc/{self._find_init() or 0}/root/run/systemd/private").exists()
 
     def try_script(self, script: str) -> subprocess.CompletedProcess[str]:

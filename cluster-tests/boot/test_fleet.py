@@ -59,7 +59,8 @@ def test_clones_become_two_hosts_and_a_notice_moves_processes(cloud, stores, spo
     copy.boot(14, cloud.fill_text(1))
     copy.wait_for_cloud_init()
     assert has_new_id(copy)
-    assert [m.try_script("pgrep -cfx 'sleep 9999'").stdout for m in (renamed, copy)] == ["1\n", "0\n"]
+    sleepers = [m.try_script("pgrep -cfx 'sleep 9999'").stdout for m in (renamed, copy)]
+    assert sleepers == ["1\n", "0\n"]
     stores[0].run("tidepool sandbox rm box")
 
     # The image's id is free again, and the drain of the notice has ended with its machine.

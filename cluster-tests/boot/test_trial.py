@@ -1,4 +1,4 @@
-"""`ops/try` under systemd. The machine has no compiler, so its checkout hands out a ready package."""
+"""`ops/try` under systemd. The machine has no compiler, so its checkout has a ready package."""
 
 import shutil
 

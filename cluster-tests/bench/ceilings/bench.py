@@ -84,7 +84,7 @@ def compare_data(options: argparse.Namespace, root: Path) -> dict[str, float]:
             return measure_data(stage, options.megabytes)
 
     rounds = [(measure(options.baseline), measure(options.binaries)) for _ in range(options.rounds)]
-    figures = {}
+    figures: dict[str, float] = {}
     for name in rounds[0][0]:
         old, new = (statistics.median(pair[side][name] for pair in rounds) for side in (0, 1))
         figures |= {f"{name}_ratio": new / old, f"{name}_s": new, f"{name}_baseline_s": old}

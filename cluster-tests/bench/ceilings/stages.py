@@ -51,7 +51,9 @@ class Stage:
         own = [f"--host-name={name}", "--registries=none", *self._store_options, *options]
         own += [f"--listen={choose_address()}"] if self._store_options else []
         with patch.dict(os.environ, env or {}):
-            api = self._daemons.enter_context(start_host(self.binaries, self.directory / name, *own))
+            api = self._daemons.enter_context(
+                start_host(self.binaries, self.directory / name, *own)
+            )
         if not self._hosts:
             api.import_image(IMAGE, self.root)
         self._hosts.append(api)

@@ -64,7 +64,7 @@ def count_creation_syncs(hosts: list[Api], sync_ms: int, rounds: int) -> float:
 
 
 def measure_quota(stage: Stage, hosts: list[Api], count: int, rounds: int) -> dict[str, float]:
-    cli = [stage.binaries / "tidepool", f"--socket={hosts[0].socket_path}"]
+    cli = [f"{stage.binaries}/tidepool", f"--socket={hosts[0].socket_path}"]
     for team, quota in TEAMS.items():
         run(*cli, "team", "create", team, "--image=*", *quota)
 

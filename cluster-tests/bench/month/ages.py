@@ -1,4 +1,4 @@
-"""Compares an old cluster with a young one: the bytes of an idle host, and the costs of requests."""
+"""Compares an old and a young cluster: the bytes of an idle host, and the costs of requests."""
 
 import itertools
 import statistics
@@ -79,7 +79,7 @@ def measure_requests(young: Site, old: Site, count: int, idle_s: float) -> dict[
         Requests.image_rm: 2 * count,
         Requests.host_start: 1,
     }
-    figures = {}
+    figures: dict[str, float] = {}
     for request, times in counts.items():
         name = request.__name__
         say(f"measuring: {name}")

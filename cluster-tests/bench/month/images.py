@@ -61,7 +61,7 @@ def measure_fetches(site: Site, root: Path, image_bytes: int) -> dict[str, float
 
 
 def import_images(site: Site, root: Path, count: int, image_bytes: int) -> list[str]:
-    """Each image repeats a random block of its own, so it is large on a host and small in the store."""
+    """Each image repeats its own random block, so it is large on a host and small in the store."""
     image, names = site.directory / "image", [f"large-{number}" for number in range(count)]
     # A shell, cat and head with their libraries are all that an episode needs.
     programs = ["/bin/sh", "/bin/cat", "/usr/bin/head"]

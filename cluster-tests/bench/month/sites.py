@@ -1,4 +1,4 @@
-"""A cluster of the benchmark: a separate store of one node, and hosts with Linux 6.1's shortcuts."""
+"""A cluster of the benchmark: a store of one node, and hosts with Linux 6.1's shortcuts."""
 
 import json
 import os
@@ -44,7 +44,10 @@ class Site:
 
     @contextmanager
     def _preload(self, name: str) -> Iterator[None]:
-        added: dict[str, object] = {"LD_PRELOAD": self.heap_library, "HEAP_FILE": self.directory / f"{name}.heap"}
+        added: dict[str, object] = {
+            "LD_PRELOAD": self.heap_library,
+            "HEAP_FILE": self.directory / f"{name}.heap",
+        }
         added |= {"RUST_LOG": "info,caches=trace", "NO_COLOR": "1"}
         if self.heap_library:
             os.environ.update({variable: str(value) for variable, value in added.items()})

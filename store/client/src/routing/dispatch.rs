@@ -14,9 +14,10 @@ use tidepool_proto::{ChunkName, ErrorKind, GroupId, NodeId};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::route::{self, Route};
-use super::router::{Delivery, OnNotLeader, RELAYS, Router};
+use super::router::{Delivery, OnNotLeader, Outgoing, RELAYS, Router};
 use super::split::{Positions, SplitPin, SplitPut, SplitRequest, take_bodies};
 use super::topology::ClusterMap;
+use crate::connection::exchange::REPLY_TIMEOUT;
 use crate::error::ClientError;
 use crate::futures::{BoxFuture, join_all};
 
@@ -71,6 +72,30 @@ impl Router {
         let mut put = SplitPut::new(request, bodies);
         self.send_parts(&mut put).await?;
         Ok(put.into_reply())
+    }
+
+    /// Returns the reply if this is a put, and the own node leads its shards and has stored it.
+    /// After a failure, the request takes the usual way, which knows what each error means.
+    async fn put_to_own_node(
+        &self,
+        outgoing: &Outgoing,
+        route: Route,
+        deadline: Instant,
+    ) -> Option<response::Op> {
+        let Some(request::Op::Put(put)) = &outgoing.request.op else {
+            return None;
+        };
+        let own = self.own_node.get()?;
+        let map = self.map()?;
+        let limit = match route {
+            _ if map.is_single() => map.addr(own.id()).map(|_| deadline)?,
+            Route::Leader(group) if map.leader(group) == Some(own.id()) => {
+                deadline.min(Instant::now() + REPLY_TIMEOUT)
+            }
+            _ => return None,
+        };
+        let stored = own.put(put.clone(), outgoing.bodies.clone());
+        timeout_at(limit, stored).await.ok()?
     }
 
     /// Sends the parts of a request until every name is answered.

@@ -131,6 +131,7 @@ fn check_tenant(tenant: &Api, role: &str, root: &Api) {
     let plan = root.ask(calls::plan_retention()).unwrap();
     let refusals = [
         tenant.expect_failure(calls::show_store()),
+        tenant.expect_failure(calls::show_space()),
         tenant.expect_failure(calls::list_nodes()),
         tenant.expect_failure(calls::list_certificates()),
         tenant.expect_failure(calls::revoke_certificate(&Default::default())),

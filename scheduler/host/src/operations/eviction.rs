@@ -21,7 +21,7 @@ use crate::key::generate_key;
 use crate::membership::Membership;
 use crate::operations::call_gaps::{CallGap, GapSearch};
 use crate::operations::give_up::{
-    Processes, cut_calls, keep_instance, note_trouble, rescue_files, save_instance, thaw_instance,
+    Processes, cut_calls, keep_instance, note_trouble, rescue_files, save_in_gap, thaw_instance,
 };
 use crate::operations::sleep::{SleepCause, fall_asleep};
 use crate::sandbox::{Sandbox, TurnState};
@@ -88,14 +88,36 @@ async fn put_to_sleep(host: &Host, sandbox: &Sandbox) -> Result<()> {
 
 async fn save_and_park(host: &Host, membership: &Membership, sandbox: &Sandbox) -> Result<()> {
     let mut search = GapSearch::default();
-    let _gap = tokio::select! {
-        biased;
-        gap = search.wait_for_gap(sandbox) => gap,
-        _ = tokio::time::timeout(MODEL_TIME, wait_for_danger(host)) => CallGap::default(),
-    };
+    let deadline = tokio::time::Instant::now() + MODEL_TIME;
+    loop {
+        let gap = tokio::select! {
+            biased;
+            gap = search.wait_for_gap(sandbox) => gap,
+            _ = tokio::time::timeout_at(deadline, wait_for_danger(host)) => CallGap::default(),
+        };
+        match park_in_gap(host, membership, sandbox, &gap).await {
+            Err(e) if e.is_for_begun_call() => {}
+            parked => return parked,
+        }
+    }
+}
+
+async fn park_in_gap(
+    host: &Host,
+    membership: &Membership,
+    sandbox: &Sandbox,
+    gap: &CallGap<'_>,
+) -> Result<()> {
     let mut state = sandbox.begin_turn().await;
     sandbox.running_here(&mut state)?;
-    save_instance(host, sandbox, &mut state, "eviction", Processes::Required).await?;
+    save_in_gap(
+        host,
+        sandbox,
+        &mut state,
+        ("eviction", Processes::Required),
+        gap,
+    )
+    .await?;
     if let Some(why) = sandbox.info().lacks_processes {
         keep_instance(host, sandbox, &mut state).await;
         let text = format!("it would lose its processes: {why}");
@@ -115,16 +137,22 @@ pub(crate) async fn save_before_end(host: Arc<Host>, sandbox: Arc<Sandbox>) {
         return;
     };
     let mut search = GapSearch::default();
-    let _gap = tokio::select! {
-        biased;
-        gap = search.wait_for_gap(&sandbox) => gap,
-        () = membership.last_call.wait() => CallGap::default(),
+    let (_gap, mut state, saved) = loop {
+        let gap = tokio::select! {
+            biased;
+            gap = search.wait_for_gap(&sandbox) => gap,
+            () = membership.last_call.wait() => CallGap::default(),
+        };
+        let mut state = sandbox.lock_turn_state().await;
+        if sandbox.running_here(&mut state).is_err() {
+            return;
+        }
+        let way = ("drain", Processes::Required);
+        match save_in_gap(&host, &sandbox, &mut state, way, &gap).await {
+            Err(e) if e.is_for_begun_call() => {}
+            saved => break (gap, state, saved),
+        }
     };
-    let mut state = sandbox.lock_turn_state().await;
-    if sandbox.running_here(&mut state).is_err() {
-        return;
-    }
-    let saved = save_instance(&host, &sandbox, &mut state, "drain", Processes::Required).await;
     if let Err(error) = saved {
         rescue_files(&host, &sandbox, &mut state, "drain", &error).await;
     }

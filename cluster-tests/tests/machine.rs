@@ -51,7 +51,7 @@ fn check_fails_with_a_criu_that_only_knows_its_version() {
 fn check_names_options_that_do_not_fit_the_machine() {
     let cases = [
         ("--keep-disk=1000000GiB", "sandboxes have no space"),
-        ("--total-memory=48B", "only 48 bytes"),
+        ("--total-memory=2MiB", "only 2097152 bytes"),
         ("--listen=203.0.113.77:7440", "an address of this machine"),
         ("--outbound-ca=/none", "--outbound-ca: "),
     ];
@@ -63,6 +63,9 @@ fn check_names_options_that_do_not_fit_the_machine() {
         let has_all = cases.iter().all(|case| checked.stdout.contains(case.1));
         assert!(checked.code == 12 && has_all, "{checked:?}");
     }
+    let refused = check_machine(&["--total-memory=48B"]);
+    let is_named = refused.stderr.contains("no sandbox fits into 48 bytes");
+    assert!(refused.code == 2 && is_named, "{refused:?}");
 }
 
 #[test]

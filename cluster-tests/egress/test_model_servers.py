@@ -102,9 +102,9 @@ def test_name_opens_its_address_alone_and_within_the_grants(host, client, create
 
     host.cli(f"team set lab --model-at {PRIVATE}:80")
     assert "model_at" not in host.cli("sandbox create closed root --team lab")
-    plain = host.cli("sandbox create plain root --team lab --network --model-at none")
-    assert "model_at" not in plain
-    assert "model_at" not in host.cli("fork plain plain-fork --team lab")["sandbox"]
+    own = host.cli("sandbox create own root --team lab --network --model-at none")
+    assert "model_at" not in own
+    assert "model_at" not in host.cli("fork own own-fork --team lab")["sandbox"]
     with pytest.raises(CliError, match="cannot stand beside"):
         host.cli("sandbox create mixed root --model-at none --model-at @models")
     plain = host.cli("sandbox create plain root --team lab --network")

@@ -12,6 +12,7 @@ from tidepool import InvalidError
 from conftest import expect
 from launcher import CliError, wait_until
 from outside import ALLOWED, FORBIDDEN, GREETING_PORT, HOST, PRIVATE, start_thread
+from sandbox_pids import list_sandbox_pids
 
 GREET = f"""s = socket.create_connection(('api.good.test', {GREETING_PORT})); first = s.recv(9)
 s.send(b'x'); s.shutdown(1); print(first + s.recv(9))"""
@@ -78,7 +79,8 @@ def test_change_closes_connections_and_outlasts_a_rollback(create, host, outside
 
 def test_nothing_passes_while_no_daemon_runs(create, host, outside):
     box = create(f"--allow {ALLOWED}")
-    [init] = host.list_pids()
+    # The host may have a spare container too.
+    [init] = list_sandbox_pids([box.id])
     host.kill_daemon()
     connect = ["nsenter", f"--net=/proc/{init}/ns/net", "bash", "-c", f": </dev/tcp/{ALLOWED}/80"]
     assert subprocess.run(connect).returncode == 1

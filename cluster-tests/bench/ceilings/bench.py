@@ -14,7 +14,6 @@ with --binaries.
 """
 
 import argparse
-import json
 import os
 import signal
 import statistics
@@ -22,8 +21,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from machine import BenchError, say
-from options import choose_from, choose_programs, find_directory
+from machine import BenchError
+from named_parts import build_parser, report_parts
+from options import choose_programs, find_directory
 
 from data import measure_data
 from large_host import measure_crowd, measure_slots
@@ -48,22 +48,9 @@ SIZES = {
 }
 
 
-def parse_size(text: str) -> int:
-    if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"{text!r} is no number from 1 on")
-    return int(text)
-
-
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        "ops/bench ceilings", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    )
-    parser.add_argument("--binaries", type=find_directory, help="instead of the optimised build")
+    parser = build_parser("ceilings", __doc__, PARTS, SIZES)
     parser.add_argument("--baseline", type=find_directory, help="instead of that of release 0.6")
-    parser.add_argument("--parts", type=choose_from(PARTS), default=PARTS, help="with commas")
-    for name, (default, meaning) in SIZES.items():
-        parser.add_argument(name, type=parse_size, default=default, help=f"{meaning} [{default}]")
-    parser.add_argument("--json", action="store_true", help="end with one line of JSON")
     return parser.parse_args()
 
 
@@ -118,22 +105,7 @@ def main() -> int:
         options.baseline = ask_script("lib/build-release", "--optimised", BASELINE) / "bin"
     choose_programs()
     isolate_network()
-    figures: dict[str, float] = {}
-    errors: dict[str, str] = {}
-    for part in options.parts:
-        say(f"part {part}")
-        try:
-            measured = run_part(part, options, root)
-        except (BenchError, OSError) as error:
-            say(f"error: {error}")
-            errors[part] = str(error)
-            continue
-        for name, value in measured.items():
-            figures[name] = round(value, 3)
-            print(f"{name:32}{figures[name]}", flush=True)
-    if options.json:
-        print(json.dumps({**figures, "errors": errors}))
-    return 1 if errors else 0
+    return report_parts(options, lambda part: run_part(part, options, root), 3)
 
 
 if __name__ == "__main__":

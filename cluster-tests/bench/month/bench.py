@@ -30,7 +30,6 @@ method:
 """
 
 import argparse
-import json
 import os
 import signal
 import subprocess
@@ -40,7 +39,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from machine import BenchError, say
-from options import choose_from, choose_programs, find_directory
+from named_parts import build_parser, report_parts
+from options import choose_programs
 
 from ages import measure_idle, measure_requests
 from heap import measure_heaps
@@ -61,24 +61,6 @@ SIZES = {
     "--image-mb": (1000, "the size of an image in fetches"),
     "--disks": (10, "the size of all images in disk, as a multiple of the host's disk"),
 }
-
-
-def parse_size(text: str) -> int:
-    if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"{text!r} is no number from 1 on")
-    return int(text)
-
-
-def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        "ops/bench month", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    )
-    parser.add_argument("--binaries", type=find_directory, help="instead of the optimised build")
-    parser.add_argument("--parts", type=choose_from(PARTS), default=PARTS, help="with commas")
-    for name, (default, meaning) in SIZES.items():
-        parser.add_argument(name, type=parse_size, default=default, help=f"{meaning} [{default}]")
-    parser.add_argument("--json", action="store_true", help="end with one line of JSON")
-    return parser.parse_args()
 
 
 def measure_ages(
@@ -114,30 +96,15 @@ def run_part(part: str, options: argparse.Namespace, root: Path) -> dict[str, fl
 
 
 def main() -> int:
-    options = parse_options()
+    options = build_parser("month", __doc__, PARTS, SIZES).parse_args()
     if os.geteuid() != 0:
         raise BenchError("the benchmark runs sandboxes, so it needs root")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     root = Path(subprocess.check_output([OPS / "rootfs", "lean"], text=True).strip())
     choose_programs()
     isolate_network()
-    figures: dict[str, float] = {}
-    errors: dict[str, str] = {}
-    for part in options.parts:
-        say(f"part {part}")
-        try:
-            measured = run_part(part, options, root)
-        except (BenchError, OSError) as error:
-            say(f"error: {error}")
-            errors[part] = str(error)
-            continue
-        for name, value in measured.items():
-            figures[name] = round(value, 4)
-            print(f"{name:32}{figures[name]}", flush=True)
-    if options.json:
-        sizes = {name: getattr(options, name) for name in ("images", "sandboxes", "episodes")}
-        print(json.dumps({**figures, **sizes, "errors": errors}))
-    return 1 if errors else 0
+    sizes = ("images", "sandboxes", "episodes")
+    return report_parts(options, lambda part: run_part(part, options, root), 4, sizes)
 
 
 if __name__ == "__main__":

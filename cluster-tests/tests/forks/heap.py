@@ -214,6 +214,17 @@ def noise():
     assert NOISE == random.Random(1).randbytes(len(NOISE))
 
 
+def grow():
+    global BULK
+    BULK = random.Random(2).randbytes(48 * SIZE)
+
+
+def bulk():
+    same = random.Random(2)
+    for at in range(0, len(BULK), SIZE):
+        assert BULK[at : at + SIZE] == same.randbytes(SIZE), at
+
+
 def rest():
     for region in range(16, REGIONS):
         check(region)

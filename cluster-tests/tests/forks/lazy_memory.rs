@@ -13,6 +13,13 @@ use tidepool_cluster_tests::{TestHost, run_command, wait_until};
 use crate::round_trips::count_parts;
 
 const HEAP_KIB: u64 = 32 << 10;
+/// The packs of the check `grow`.
+const BULK_PACKS: usize = 48;
+/// Between these two commands, checkpoints lack the processes.
+const START_TRACER: &str = "(python3 -c 'import ctypes, os; ctypes.CDLL(None).ptrace(0, 0, 0, 0); \
+     os.mkfifo(\"/end\"); open(\"/end\")'; rm /end) > /dev/null 2>&1 &\n\
+     until [ -p /end ]; do sleep 0.02; done";
+const END_TRACER: &str = ": > /end; while [ -p /end ]; do sleep 0.02; done";
 
 /// Starts `heap.py` in a sandbox named `parent`.
 fn start_heap() -> TestHost {
@@ -308,16 +315,13 @@ fn dump_sends_owed_pages_again_that_were_collected() {
     let mut host = start_heap();
     let fork = Fork::make(&host, "fork");
     host.cli(["sandbox", "rm", "--forget", "parent"]).json();
-    let trace = "(python3 -c 'import ctypes, os; ctypes.CDLL(None).ptrace(0, 0, 0, 0); \
-                 os.mkfifo(\"/end\"); open(\"/end\")'; rm /end) > /dev/null 2>&1 &\n\
-                 until [ -p /end ]; do sleep 0.02; done";
-    host.exec("fork", trace);
+    host.exec("fork", START_TRACER);
     let shown = host.cli(["sandbox", "show", "fork"]).json();
     assert!(shown["lacks_processes"].is_string(), "{shown}");
     host.cli(["checkpoint", "rm", "fork", "@1"]).json();
     host.cli(["gc", "run"]).json();
 
-    let turn = host.exec("fork", ": > /end; while [ -p /end ]; do sleep 0.02; done");
+    let turn = host.exec("fork", END_TRACER);
     assert!(
         turn["turn"]["stats"]["sent_bytes"].as_u64() > Some(1 << 20),
         "{turn}"
@@ -331,4 +335,37 @@ fn dump_sends_owed_pages_again_that_were_collected() {
     host.start();
     host.cli(["restore", "fork"]).json();
     run_checks(&host, "fork", "written rest");
+}
+
+#[test]
+fn memory_that_is_read_in_sequence_needs_no_files_and_outlives_their_collection() {
+    let mut host = start_heap();
+    run_checks(&host, "parent", "grow");
+    host.kill_and_restore("parent");
+    wait_until("the background has fetched the packs", || {
+        list_packs(&host).len() >= BULK_PACKS + (HEAP_KIB >> 10) as usize
+    });
+    run_checks(&host, "parent", "");
+    for pack in list_packs(&host) {
+        fs::remove_file(pack).expect("removed");
+    }
+    let id = id_of(&host.cli(["sandbox", "show", "parent"]).json());
+    let heap = find_heap(&host, &id).expect("it was restored");
+    let inside = |name: &str| format!("/proc/{heap}/root/tmp/{name}");
+    fs::write(inside("in"), "touch_all\n").expect("written");
+    assert_eq!(run_command("head", &["-n1", &inside("out")]).trim(), "ok");
+    let files = list_packs(&host).len();
+    assert!(files + BULK_PACKS / 2 < read_resident_kib(heap) as usize >> 10);
+
+    let older = host.cli(["checkpoint", "list", "parent"]).json();
+    host.exec("parent", START_TRACER);
+    for checkpoint in older.as_array().expect("a list") {
+        (host.cli(["checkpoint", "rm", "parent", &id_of(checkpoint)])).json();
+    }
+    host.cli(["gc", "run"]).json();
+    host.exec("parent", END_TRACER);
+    host.stop();
+    host.start();
+    host.kill_and_restore("parent");
+    run_checks(&host, "parent", "bulk noise rest");
 }

@@ -105,6 +105,7 @@ pub use network::waiting::ListenerPlace;
 pub use page_server::job::LazyMemory;
 pub use page_server::packs::PackDir;
 pub use page_server::process::{ARGUMENT as PAGE_SERVER_ARGUMENT, run as run_page_server};
+pub use page_server::slots::{SPENT_PACK, SlotChannel, SlotMemory, SlotRequest};
 pub use processes::{HeldFile, Hold, Process, open_files, read_age, read_process};
 pub use resources::Resources;
 pub use resources::cgroup::Usage;

@@ -1,7 +1,8 @@
 //! Lets connections to a listener of the daemon wait while no daemon listens. The host's model
 //! proxy calls this. See `docs/design/112-model-calls.md`.
 //!
-//! A rule drops the reset with which the kernel refuses a connection, so the client repeats its SYN.
+//! A rule drops the reset with which the kernel refuses a connection, so the client repeats its
+//! SYN.
 
 use super::resolv_conf::DNS_PORT;
 use super::tools::{ask_nft_inside, run_nft_inside};

@@ -32,6 +32,7 @@ pub(super) struct AddressSpace {
     /// The report of a fork has no pid. The next listing finds it.
     pub(super) host_pid: Option<i32>,
     pub(super) is_forked: bool,
+    has_forked: bool,
     /// The bytes that it was owed at its fork, and so cannot share with its parent.
     pub(super) copied_bytes: u64,
     /// Keeps its process from further forks until it has all its pages.
@@ -76,6 +77,7 @@ impl AddressSpace {
             origin,
             host_pid: None,
             is_forked: false,
+            has_forked: false,
             copied_bytes: 0,
             hold: None,
             is_gone: false,
@@ -112,7 +114,7 @@ impl AddressSpace {
                 }
                 Some(Event::Fork(userfault)) => {
                     let mut child = Self::new(userfault, self.ledger.fork(), self.origin.clone());
-                    child.is_forked = true;
+                    (self.has_forked, child.is_forked) = (true, true);
                     child.copied_bytes = child.count_owed_bytes();
                     return Ok(Some(child));
                 }
@@ -197,17 +199,20 @@ impl AddressSpace {
         let next = self.ledger.owed().find(window.clone()).next();
         let owed = next.filter(|run| run.address == address);
         let mut len = next.map_or(window.end, |run| run.address) - address;
+        let is_alone = !self.is_forked && !self.has_forked;
+        let mut pages: &[u8] = &[];
         if let Some(run) = owed {
             let (slices, buffer) = (&self.origin.slices, &mut source.buffer[..run.len as usize]);
             if window.end - address >= AHEAD_WINDOW {
-                source.packs.ask_ahead(slices, run.offset);
+                source.packs.ask_ahead(slices, run.offset, is_alone);
             }
             source.packs.wait_for_page(slices, run.offset)?;
-            len = source.packs.read(slices, run.offset, buffer)? as u64;
+            pages = source.packs.lend(slices, run.offset, buffer)?;
+            len = pages.len() as u64;
         }
         let placed = loop {
             let placed = match owed {
-                Some(_) => self.userfault.copy(address, &source.buffer[..len as usize]),
+                Some(_) => self.userfault.copy(address, &pages[..len as usize]),
                 None => self.userfault.place_zeros(address, len),
             };
             match placed {
@@ -228,6 +233,9 @@ impl AddressSpace {
             }
             Err(e) => return Err(e.into()),
         };
+        if let (Placed::Bytes(_), Some(run), true) = (placed, owed, is_alone) {
+            (source.packs).note_placed(&self.origin.slices, run.offset, len);
+        }
         let range = address..address + len;
         match placed {
             Placed::Bytes(_) => self.ledger.mark_placed(&range),

@@ -16,6 +16,7 @@ pub(crate) const DIR: &str = "page-server";
 /// A [`Job`]. The server locks it while it traces processes.
 pub(crate) const JOB_FILE: &str = "job";
 /// The names of the packs. It exists as long as the sandbox needs its server, which locks it.
+/// The server replaces the name of a spent pack with [`crate::SPENT_PACK`].
 pub(crate) const NEEDED_FILE: &str = "needed";
 /// The reason for which the server or its guard has ended the sandbox.
 pub(crate) const FAILURE_FILE: &str = "failure";
@@ -70,6 +71,8 @@ pub(crate) struct Start {
     pub(crate) daemon_pid: i32,
     pub(crate) init_pid: i32,
     pub(crate) processes: Vec<Handover>,
+    /// The daemon's descriptors of a [`crate::SlotChannel`]: the socket and the memory.
+    pub(crate) slot_fds: Option<[i32; 2]>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -9,9 +9,11 @@ mod areas;
 mod forks;
 pub(crate) mod job;
 mod ledger;
+mod pack_needs;
 pub(crate) mod packs;
 pub(crate) mod process;
 pub(crate) mod ranges;
 mod server;
+pub(crate) mod slots;
 
 pub(crate) use crate::userfault::PAGE;

@@ -4,10 +4,12 @@
 
 use super::job::PackSlice;
 use super::ranges::Run;
+use super::slots::PackSlots;
 use rustix::fs::{Mode, OFlags};
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
+use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -22,6 +24,8 @@ const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// A process that reads in sequence has so much fetched ahead, in at most so many packs at once.
 const AHEAD_BYTES: u64 = 16 << 20;
 const AHEAD_PACKS: usize = 16;
+/// A shorter slice is copied together with its neighbours, since each fault costs more.
+const LEAST_LENT_BYTES: usize = 256 << 10;
 
 /// The paths in the directory.
 #[derive(Debug, Clone)]
@@ -44,8 +48,8 @@ impl PackDir {
     }
 }
 
-/// Sleeps for a time, and fails if further waiting makes no sense.
-pub(crate) type Pause = Box<dyn Fn(Duration) -> io::Result<()>>;
+/// Sleeps for a time or until a descriptor is readable. Fails if further waiting makes no sense.
+pub(crate) type Pause = Box<dyn Fn(Option<BorrowedFd<'_>>, Duration) -> io::Result<()>>;
 
 /// Reads stored pages from their packs.
 pub(crate) struct PackReader {
@@ -55,6 +59,7 @@ pub(crate) struct PackReader {
     /// For each pack, whether [`Self::ask_ahead`] has seen it.
     foreseen: Vec<bool>,
     pause: Pause,
+    pub(super) slots: Option<PackSlots>,
 }
 
 impl PackReader {
@@ -65,6 +70,7 @@ impl PackReader {
             names,
             open: HashMap::new(),
             pause,
+            slots: None,
         }
     }
 
@@ -77,24 +83,86 @@ impl PackReader {
     ) -> io::Result<usize> {
         let mut done = 0;
         while done < buffer.len() {
-            let slice = find_slice(slices, offset + done as u64)?;
-            let Some(pack) = self.open_pack(slice.pack)? else {
+            let slice = cut_slice(slices, offset + done as u64, (buffer.len() - done) as u64)?;
+            let part = &mut buffer[done..][..slice.len as usize];
+            if let Some(pages) = self.find_in_slot(slice)? {
+                part.copy_from_slice(pages);
+            } else if let Some(pack) = self.open_pack(slice.pack)? {
+                pack.read_exact_at(part, slice.pack_offset.into())?;
+            } else {
                 break;
-            };
-            let skipped = offset + done as u64 - slice.offset;
-            let len = (slice.len as usize - skipped as usize).min(buffer.len() - done);
-            let at = u64::from(slice.pack_offset) + skipped;
-            pack.read_exact_at(&mut buffer[done..done + len], at)?;
-            done += len;
+            }
+            done += part.len();
         }
         Ok(done)
+    }
+
+    /// As [`Self::read`], but without a copy if enough of the pages lie together in a slot.
+    pub(super) fn lend<'a>(
+        &'a mut self,
+        slices: &[PackSlice],
+        offset: u64,
+        buffer: &'a mut [u8],
+    ) -> io::Result<&'a [u8]> {
+        let slice = cut_slice(slices, offset, buffer.len() as u64)?;
+        let is_enough = slice.len as usize >= buffer.len().min(LEAST_LENT_BYTES);
+        if is_enough && self.find_in_slot(slice)?.is_some() {
+            return Ok(self.find_in_slot(slice)?.unwrap_or_default());
+        }
+        let len = self.read(slices, offset, buffer)?;
+        Ok(&buffer[..len])
+    }
+
+    fn find_in_slot(&self, slice: PackSlice) -> io::Result<Option<&[u8]>> {
+        let Some(pack) = self.slots.as_ref().and_then(|slots| slots.find(slice.pack)) else {
+            return Ok(None);
+        };
+        let start = slice.pack_offset as usize;
+        let pages = pack.get(start..start + slice.len as usize);
+        Ok(Some(pages.ok_or(io::ErrorKind::UnexpectedEof)?))
+    }
+
+    /// Calls `work` if there are slots. Its failure means that the daemon is gone, and ends them.
+    pub(super) fn use_slots<T: Default>(
+        &mut self,
+        work: impl FnOnce(&mut PackSlots) -> io::Result<T>,
+    ) -> T {
+        let done = self.slots.as_mut().and_then(|slots| work(slots).ok());
+        self.slots.take_if(|_| done.is_none());
+        done.unwrap_or_default()
+    }
+
+    /// Tells the slots that a process without relatives has got a part of its image.
+    pub(super) fn note_placed(&mut self, slices: &[PackSlice], mut offset: u64, len: u64) {
+        let end = offset + len;
+        self.use_slots(|slots| {
+            while offset < end {
+                let slice = cut_slice(slices, offset, end - offset)?;
+                slots.note_placed(slice)?;
+                offset += u64::from(slice.len);
+            }
+            Ok(())
+        });
     }
 
     /// Waits until the page at `offset` of an image can be read.
     pub(crate) fn wait_for_page(&mut self, slices: &[PackSlice], offset: u64) -> io::Result<()> {
         let pack = find_slice(slices, offset)?.pack;
         let (name, since, mut asked) = (self.names[pack as usize], Instant::now(), None);
-        while self.open_pack(pack)?.is_none() {
+        loop {
+            self.use_slots(PackSlots::read_answers);
+            let slots = self.slots.as_ref();
+            if slots.is_some_and(|slots| slots.find(pack).is_some()) {
+                return Ok(());
+            }
+            let awaited = slots.and_then(|slots| slots.find_awaited(pack));
+            if awaited.is_some() && since.elapsed() < ASK_AGAIN {
+                (self.pause)(awaited, LONGEST_PAUSE)?;
+                continue;
+            }
+            if self.open_pack(pack)?.is_some() {
+                return Ok(());
+            }
             if let Ok(reason) = std::fs::read_to_string(self.dir.loss(&name)) {
                 return Err(io::Error::other(reason));
             }
@@ -102,13 +170,14 @@ impl PackReader {
                 self.ask_for(&name);
                 asked = Some(Instant::now());
             }
-            (self.pause)((since.elapsed() / 16).clamp(SHORTEST_PAUSE, LONGEST_PAUSE))?;
+            let time = (since.elapsed() / 16).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
+            (self.pause)(None, time)?;
         }
-        Ok(())
     }
 
     /// Asks for the missing packs from `offset` of an image on, each only once. Does not wait.
-    pub(crate) fn ask_ahead(&mut self, slices: &[PackSlice], offset: u64) {
+    /// Only a process that `is_alone` gets them in slots: its relatives would need the files.
+    pub(crate) fn ask_ahead(&mut self, slices: &[PackSlice], offset: u64, is_alone: bool) {
         let first = slices.partition_point(|slice| slice.offset + u64::from(slice.len) <= offset);
         let mut asked = 0;
         for slice in &slices[first..] {
@@ -118,7 +187,9 @@ impl PackReader {
             let pack = slice.pack as usize;
             let is_new = !std::mem::replace(&mut self.foreseen[pack], true);
             if is_new && !self.dir.pack(&self.names[pack]).exists() {
-                self.ask_for(&self.names[pack]);
+                if !(is_alone && self.use_slots(|slots| slots.ask(slice.pack))) {
+                    self.ask_for(&self.names[pack]);
+                }
                 asked += 1;
             }
         }
@@ -154,18 +225,24 @@ pub(super) fn locate_run(
 ) -> io::Result<()> {
     let mut done = 0;
     while done < run.len {
-        let slice = find_slice(slices, run.offset + done)?;
-        let skipped = (run.offset + done - slice.offset) as u32;
-        let len = u64::from(slice.len - skipped).min(run.len - done);
-        found.push(PackSlice {
-            offset: run.address + done,
-            len: len as u32,
-            pack: slice.pack,
-            pack_offset: slice.pack_offset + skipped,
-        });
-        done += len;
+        let slice = cut_slice(slices, run.offset + done, run.len - done)?;
+        let offset = run.address + done;
+        found.push(PackSlice { offset, ..slice });
+        done += u64::from(slice.len);
     }
     Ok(())
+}
+
+/// Returns the rest of a slice from `offset` of an image on, up to `max_len` bytes.
+fn cut_slice(slices: &[PackSlice], offset: u64, max_len: u64) -> io::Result<PackSlice> {
+    let slice = find_slice(slices, offset)?;
+    let skipped = (offset - slice.offset) as u32;
+    Ok(PackSlice {
+        offset,
+        len: u64::from(slice.len - skipped).min(max_len) as u32,
+        pack: slice.pack,
+        pack_offset: slice.pack_offset + skipped,
+    })
 }
 
 fn find_slice(slices: &[PackSlice], offset: u64) -> io::Result<PackSlice> {
@@ -195,9 +272,9 @@ mod tests {
             pack,
             pack_offset: 0,
         }));
-        let mut reader = PackReader::new(dir, names.clone(), Box::new(|_| Ok(())));
-        reader.ask_ahead(&slices, 2 << 20);
-        reader.ask_ahead(&slices, 3 << 20);
+        let mut reader = PackReader::new(dir, names.clone(), Box::new(|_, _| Ok(())));
+        reader.ask_ahead(&slices, 2 << 20, true);
+        reader.ask_ahead(&slices, 3 << 20, true);
         let mut asked = [0; 4096];
         let len = rustix::io::read(requests, &mut asked).unwrap();
         assert_eq!(&asked[..len], names[3..19].as_flattened());

@@ -6,10 +6,11 @@
 
 use super::address_space::{AddressSpace, PageSource};
 use super::areas::list_processes;
-use super::job::{self, FAILURE_FILE, Job, Listing, NEEDED_FILE, Start};
+use super::job::{self, FAILURE_FILE, Job, LazyMemory, Listing, NEEDED_FILE, Start};
 use super::ledger::Ledger;
-use super::packs::{PackDir, PackReader};
+use super::packs::{PackDir, PackReader, Pause};
 use super::server::{Companions, Server, poll};
+use super::slots::{PackSlots, SlotChannel};
 use crate::userfault::Userfault;
 use rustix::io::fcntl_dupfd_cloexec;
 use rustix::process::{
@@ -78,6 +79,8 @@ fn start() -> io::Result<(Server, KillSwitch)> {
     let start: Start = job::receive(&daemon).inspect_err(|_| kill_all(&job.procs_file))?;
 
     let (daemon_pidfd, init) = (open_pid(start.daemon_pid)?, open_pid(start.init_pid)?);
+    // Without slots, all packs come as files.
+    let slots = (start.slot_fds).and_then(|fds| take_slots(&daemon_pidfd, fds, &job.memory).ok());
     let origins: Vec<_> = job.memory.processes.into_iter().map(Rc::new).collect();
     let mut spaces = Vec::new();
     for process in &start.processes {
@@ -93,8 +96,9 @@ fn start() -> io::Result<(Server, KillSwitch)> {
     let guard = start_guard(&init)?;
     let companions = Rc::new(Companions { init, guard });
     let watched = companions.clone();
-    let pause = Box::new(move |time| watched.wait(&[], time).map(drop));
-    let packs = PackReader::new(PackDir(job.pack_dir), job.memory.packs, pause);
+    let pause: Pause = Box::new(move |fd, time| watched.wait(fd.as_slice(), time).map(drop));
+    let mut packs = PackReader::new(PackDir(job.pack_dir), job.memory.packs, pause);
+    packs.slots = slots;
     let server = Server {
         spaces,
         source: PageSource::new(packs),
@@ -107,6 +111,19 @@ fn start() -> io::Result<(Server, KillSwitch)> {
     // A daemon that has died takes the stopped processes along.
     let _ = job::send(&daemon, &());
     Ok((server, switch))
+}
+
+fn take_slots(daemon: &OwnedFd, fds: [i32; 2], memory: &LazyMemory) -> io::Result<PackSlots> {
+    let [socket, slots] = fds.map(|fd| pidfd_getfd(daemon, fd, PidfdGetfdFlags::empty()));
+    let channel = SlotChannel {
+        socket: socket?,
+        memory: slots?,
+    };
+    PackSlots::new(
+        channel,
+        memory,
+        File::options().write(true).open(NEEDED_FILE)?,
+    )
 }
 
 fn kill_all(procs_file: &Path) {

@@ -9,6 +9,7 @@ use super::areas::{Areas, list_processes};
 use super::forks::{Hold, refuse_forks};
 use super::job::{self, ListedProcess, Listing, Request};
 use super::packs::locate_run;
+use super::slots::PackSlots;
 use crate::processes::find_living_thread;
 use crate::userfault::list_present;
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -208,6 +209,7 @@ impl Server {
             space.is_quiet()?;
         }
         self.spaces.retain(|space| !space.is_gone);
+        self.source.packs.use_slots(PackSlots::sweep);
         if self.spaces.len() > MAX_ADDRESS_SPACES {
             let text = format!("more than {MAX_ADDRESS_SPACES} processes lack pages");
             return Err(io::Error::other(text));

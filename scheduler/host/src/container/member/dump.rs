@@ -59,13 +59,17 @@ impl ObservedMember {
         let runtime = &self.host.runtime;
         let memory = &self.host.memory;
         self.pages.lock().begin_dump(last, &memory.restored_packs);
+        let served = memory.page_servers.find_claim(&self.name);
+        if last.is_none() && served.as_ref().is_some_and(|claim| claim.has_spent()) {
+            // No checkpoint has kept those packs from the collection, and no file has them.
+            self.pages.lock().note_lost_packs();
+        }
         let reuse = self.pages.lock().choose_reuse();
         let mut bytes = runtime.estimate_images(&self.name).await?;
         if reuse == Reuse::Nothing {
             bytes += memory.page_servers.estimate_owed_bytes(&self.name);
         }
         let dir = memory.dumps.ensure_size(dir, bytes).await?;
-        let served = memory.page_servers.find_claim(&self.name);
         let dumped = runtime.dump(&self.name, &dir.path(), reuse).await;
         Ok(dumped.map(|images| ProcessDump {
             dir,

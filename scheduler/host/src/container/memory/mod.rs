@@ -5,6 +5,7 @@
 
 pub(super) mod dumps;
 pub(super) mod old_inits;
+mod pack_feed;
 mod pack_order;
 pub(super) mod packs;
 mod page_servers;

@@ -14,13 +14,14 @@ use rustix::fs::{CWD, Mode, mkfifoat};
 use tidepool_basics::tasks;
 use tidepool_fs::{ChunkSink, ChunkSource, SourceError};
 use tidepool_proto::{ChunkName, ErrorKind, MAX_CHUNK_LEN, TreeId};
-use tidepool_runtime::PackDir;
+use tidepool_runtime::{PackDir, SPENT_PACK, SlotChannel};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::container::memory::pack_feed::Feed;
 use crate::container::memory::pack_order::EarlierCheckpoint;
 use crate::disks::free_space::{DiskSpace, Promise};
 use crate::error::{Context, HostError, Result};
@@ -61,7 +62,8 @@ struct DumpReads {
 pub(crate) struct PackClaim {
     cache: Arc<PackCache>,
     names: Vec<ChunkName>,
-    /// Closes when the last pack is here or lost.
+    feed: Arc<Feed>,
+    /// Closes when the last pack is here, spent or lost.
     fetching: watch::Receiver<()>,
     /// Its result keeps the read list learning.
     _task: AbortOnDropHandle<Option<Arc<DumpReads>>>,
@@ -134,19 +136,22 @@ impl PackCache {
             *claims.entry(*name).or_default() += 1;
         }
         let (this, mut all, (done, fetching)) = (self.clone(), names.clone(), watch::channel(()));
+        let feed = Arc::<Feed>::default();
+        let own_feed = feed.clone();
         let task = tasks::spawn(async move {
             let listed = async { Some(this.fetch_listed(dump?, &all).await) };
             let (learner, ()) = tokio::join!(listed, tokio::time::sleep(HEAD_START));
             if let Some(earlier) = earlier {
                 earlier.sort_packs(&this.store, &mut all).await;
             }
-            this.fetch_all(&all).await;
+            this.fetch_all(&all, &own_feed).await;
             drop((space, done));
             learner
         });
         PackClaim {
             cache: self.clone(),
             names,
+            feed,
             fetching,
             _task: AbortOnDropHandle::new(task),
         }
@@ -204,9 +209,14 @@ impl PackCache {
         while requests.read_exact(&mut name.0).await.is_ok() {
             // After a failure, the server asks again.
             self.begin_fetch(&[name]);
-            for dump in self.learners.lock().iter().filter_map(Weak::upgrade) {
-                dump.reads.note_parts(dump.parts.get(&name).copied());
-            }
+            self.note_asked(name);
+        }
+    }
+
+    /// Adds a pack to the read lists of its dumps.
+    pub(super) fn note_asked(&self, name: ChunkName) {
+        for dump in self.learners.lock().iter().filter_map(Weak::upgrade) {
+            dump.reads.note_parts(dump.parts.get(&name).copied());
         }
     }
 
@@ -221,17 +231,19 @@ impl PackCache {
         })
     }
 
-    /// Returns when all these packs are here or lost.
-    async fn fetch_all(self: &Arc<Self>, names: &[ChunkName]) {
+    /// Returns when all these packs are here, spent or lost.
+    async fn fetch_all(self: &Arc<Self>, names: &[ChunkName], feed: &Feed) {
         for batch in names.chunks(BATCH_PACKS) {
+            feed.wait_until_idle().await;
             let _turn = self.background.acquire().await;
-            if !self.begin_fetch(batch).await.unwrap_or(false) {
+            let batch = feed.drop_spent(batch);
+            if !self.begin_fetch(&batch).await.unwrap_or(false) {
                 break;
             }
         }
         // Any fetch may have failed. No server waits behind these retries.
         for batch in names.chunks(BATCH_PACKS) {
-            while !self.fetch_in_background(batch).await {
+            while !self.fetch_in_background(&feed.drop_spent(batch)).await {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
@@ -302,8 +314,20 @@ impl PackCache {
 }
 
 impl PackClaim {
+    /// Returns slots for the page server of the claim's only user.
+    pub(crate) fn open_slots(&self) -> Option<SlotChannel> {
+        self.feed.open(&self.cache, &self.names)
+    }
+
+    /// Prepares the claim for a further user. Returns false if it will never have some packs.
+    pub(crate) fn share(&self) -> bool {
+        self.feed.end();
+        !self.has_spent() && !self.has_lost()
+    }
+
     /// Waits until the store is no longer needed for these packs.
     pub(crate) async fn wait_until_fetched(&self) {
+        self.feed.end();
         let _ = self.fetching.clone().changed().await;
     }
 
@@ -322,6 +346,16 @@ impl PackClaim {
 
     pub(crate) fn max_bytes(&self) -> u64 {
         (self.names.len() * MAX_CHUNK_LEN) as u64
+    }
+
+    /// Notes that an adopted server has spent packs, whose names are not known.
+    pub(crate) fn note_spent_earlier(&self) {
+        self.feed.note_spent(ChunkName(SPENT_PACK));
+    }
+
+    /// Whether this host has no file of some packs whose pages a process has.
+    pub(crate) fn has_spent(&self) -> bool {
+        self.feed.has_spent()
     }
 
     pub(crate) fn has_lost(&self) -> bool {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tidepool_basics::tasks;
-use tidepool_runtime::{Containers, PageServerState, SandboxError, SandboxName};
+use tidepool_runtime::{Containers, PageServerState, SPENT_PACK, SandboxError, SandboxName};
 
 use crate::container::memory::packs::{PackCache, PackClaim};
 use crate::error::{Context, Result};
@@ -30,10 +30,14 @@ impl PageServers {
                     Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
                     names => {
                         let names = names.context(format!("reading {}", file.display()))?;
-                        claims.insert(
-                            name,
-                            Arc::new(packs.claim(names.as_chunks().0, None, None, None)),
-                        );
+                        let mut names = names.as_chunks().0.to_vec();
+                        let listed = names.len();
+                        names.retain(|name| *name != SPENT_PACK);
+                        let claim = packs.claim(&names, None, None, None);
+                        if names.len() < listed {
+                            claim.note_spent_earlier();
+                        }
+                        claims.insert(name, Arc::new(claim));
                     }
                 },
             }

@@ -86,15 +86,20 @@ impl ContainerHost {
         let slot = self.memory.shared_images.find_slot(processes.tree);
         let mut slot = slot.lock().await;
         let is_whole = |images: &Arc<StagedImages>| {
-            (images.lazy.as_ref()).is_none_or(|lazy| !lazy.packs.has_lost())
+            (images.lazy.as_ref()).is_none_or(|lazy| lazy.packs.share())
                 && images.dir.probe().is_ok()
         };
+        let is_repeated = slot.strong_count() > 0;
         let (images, fetched) = match slot.upgrade().filter(is_whole) {
             Some(images) => (images, 0),
             None => {
                 let fetched = self.fetch_images(&order).await;
                 let (images, fetched) = fetched.context("restoring process images")?;
                 self.install_init(order.init, &images).await?;
+                if let Some(lazy) = images.lazy.as_ref().filter(|_| is_repeated) {
+                    // A checkpoint that is restored twice is worth the files of its packs.
+                    lazy.packs.share();
+                }
                 (Arc::new(images), fetched)
             }
         };
@@ -117,6 +122,9 @@ impl ContainerHost {
             server_program: "/proc/self/exe".into(),
             fill_after: (!is_fork).then_some(FILL_AFTER),
             max_copied_bytes: spec.memory_bytes.unwrap_or(u64::MAX) / 8,
+            slots: (!is_fork)
+                .then(|| lazy.packs.open_slots().map(Arc::new))
+                .flatten(),
         }
     }
 

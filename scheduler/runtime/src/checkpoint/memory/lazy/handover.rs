@@ -4,9 +4,10 @@ use crate::checkpoint::criu::target::CriuTarget;
 use crate::checkpoint::frozen::ptrace::StoppedThreads;
 use crate::checkpoint::frozen::sandbox::duplicate_from;
 use crate::page_server::job::{self, Handover, Job, LazyMemory, LazyProcess, Start};
-use crate::page_server::packs::{PackDir, PackReader};
+use crate::page_server::packs::{PackDir, PackReader, Pause};
 use crate::page_server::process::ARGUMENT;
 use crate::page_server::ranges::{Run, Runs};
+use crate::page_server::slots::SlotChannel;
 use crate::processes::read_process;
 use crate::userfault::{self, Userfault, list_present};
 use rustix::fs::{FlockOperation, flock};
@@ -38,6 +39,8 @@ pub struct LazyRestore {
     /// The memory that forked children may take for copies of pages. Beyond it, a process that
     /// forks gets all its pages.
     pub max_copied_bytes: u64,
+    /// For the packs that a process reads in sequence.
+    pub slots: Option<Arc<SlotChannel>>,
 }
 
 /// A page server that waits for its processes. Dropping this before [`Self::finish`] kills it.
@@ -136,10 +139,12 @@ impl Handovers {
             });
             descriptors.push(userfault);
         }
+        let slots = self.lazy.slots.as_ref();
         let start = Start {
             daemon_pid: std::process::id() as i32,
             init_pid,
             processes,
+            slot_fds: slots.map(|slots| [&slots.socket, &slots.memory].map(AsRawFd::as_raw_fd)),
         };
         job::send(&self.socket, &start)?;
         job::receive::<()>(&self.socket)?;
@@ -178,7 +183,7 @@ impl Handovers {
             return Ok(());
         }
         let until = Instant::now() + self.time_limit;
-        let pause = Box::new(move |time| {
+        let pause: Pause = Box::new(move |_, time| {
             if Instant::now() > until {
                 return Err(io::Error::other(
                     "the store does not send the pages in time",
@@ -198,7 +203,7 @@ impl Handovers {
             while done < run.len {
                 let batch = &mut buffer[..(run.len - done).min(BATCH_BYTES) as usize];
                 if batch.len() as u64 == BATCH_BYTES {
-                    packs.ask_ahead(&process.slices, run.offset + done);
+                    packs.ask_ahead(&process.slices, run.offset + done, false);
                 }
                 packs.wait_for_page(&process.slices, run.offset + done)?;
                 let len = packs.read(&process.slices, run.offset + done, batch)?;

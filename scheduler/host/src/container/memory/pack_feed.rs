@@ -1,0 +1,133 @@
+//! Hands packs to a page server in shared memory, for a process that reads them in sequence.
+//! `packs.rs` makes no file for a pack that the server has then spent. See
+//! `docs/design/58-lazy-memory.md`.
+
+use std::collections::HashSet;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tidepool_basics::tasks;
+use tidepool_fs::ChunkSource;
+use tidepool_proto::ChunkName;
+use tidepool_runtime::{SlotChannel, SlotMemory, SlotRequest};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::task::JoinSet;
+
+use crate::container::memory::packs::PackCache;
+
+/// The background leaves the packs to a server that has asked for one within this time.
+const BUSY_TIME: Duration = Duration::from_millis(100);
+
+/// What the only server of a claim has done with its slots.
+#[derive(Default)]
+pub(super) struct Feed(Mutex<FeedState>);
+
+#[derive(Default)]
+struct FeedState {
+    has_server: bool,
+    /// All further packs need files.
+    has_ended: bool,
+    asked_at: Option<Instant>,
+    spent: HashSet<ChunkName>,
+}
+
+impl Feed {
+    /// Begins to answer a server, if it is the first one. `names` are the packs in its order.
+    pub(super) fn open(
+        self: &Arc<Self>,
+        cache: &Arc<PackCache>,
+        names: &[ChunkName],
+    ) -> Option<SlotChannel> {
+        let mut state = self.0.lock();
+        if std::mem::replace(&mut state.has_server, true) || state.has_ended {
+            return None;
+        }
+        let (channel, socket, memory) = SlotChannel::open().ok()?;
+        let socket = UnixStream::from_std(socket).ok()?;
+        let (this, cache, names) = (self.clone(), cache.clone(), names.to_vec());
+        tasks::spawn(this.answer(cache, names, socket, Arc::new(memory)));
+        Some(channel)
+    }
+
+    /// Lets the background fetch all packs that are not spent yet.
+    pub(super) fn end(&self) {
+        self.0.lock().has_ended = true;
+    }
+
+    pub(super) fn note_spent(&self, name: ChunkName) {
+        let mut state = self.0.lock();
+        if !state.has_ended {
+            state.spent.insert(name);
+        }
+    }
+
+    pub(super) fn has_spent(&self) -> bool {
+        !self.0.lock().spent.is_empty()
+    }
+
+    pub(super) fn drop_spent(&self, names: &[ChunkName]) -> Vec<ChunkName> {
+        let state = self.0.lock();
+        Vec::from_iter(names.iter().copied().filter(|n| !state.spent.contains(n)))
+    }
+
+    pub(super) async fn wait_until_idle(&self) {
+        let is_busy = || {
+            let state = self.0.lock();
+            !state.has_ended && state.asked_at.is_some_and(|at| at.elapsed() < BUSY_TIME)
+        };
+        while is_busy() {
+            tokio::time::sleep(BUSY_TIME).await;
+        }
+    }
+
+    /// Ends with the server. After an error, the closed socket sends the server to the files.
+    async fn answer(
+        self: Arc<Self>,
+        cache: Arc<PackCache>,
+        names: Vec<ChunkName>,
+        socket: UnixStream,
+        memory: Arc<SlotMemory>,
+    ) -> io::Result<()> {
+        let find_name = |pack: u32| names.get(pack as usize).ok_or(io::ErrorKind::InvalidData);
+        let (mut socket, mut fills) = (BufReader::new(socket), JoinSet::new());
+        let (mut message, mut received) = ([0; 8], 0);
+        loop {
+            tokio::select! {
+                Some(answer) = fills.join_next() => {
+                    let answer: [u8; 8] = answer?;
+                    socket.write_all(&answer).await?;
+                }
+                read = socket.read(&mut message[received..]) => match read? {
+                    0 => return Ok(()),
+                    len => received += len,
+                },
+            }
+            if received < message.len() {
+                continue;
+            }
+            received = 0;
+            match SlotRequest::decode(message) {
+                SlotRequest::Spent { pack } => self.note_spent(*find_name(pack)?),
+                SlotRequest::Fill { pack, slot } => {
+                    let mut state = self.0.lock();
+                    state.asked_at = Some(Instant::now());
+                    let (name, needs_file) = (*find_name(pack)?, state.has_ended);
+                    let (cache, memory) = (cache.clone(), memory.clone());
+                    fills.spawn_blocking(move || {
+                        cache.note_asked(name);
+                        let mut source = cache.source();
+                        let packs = match needs_file {
+                            true => source.get(&[name]),
+                            false => source.fetcher.get(&[name]),
+                        };
+                        // After a refusal, the server asks for the file, and learns of a loss.
+                        memory.fill(slot, packs.ok().and_then(|mut all| all.pop()).as_deref())
+                    });
+                }
+            }
+        }
+    }
+}

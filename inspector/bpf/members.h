@@ -17,7 +17,7 @@
 // More than the size of any kernel stack.
 #define MAX_STACK_BYTES (1 << 17)
 
-// What each step of a walk gets.
+// The context of each step of a walk.
 struct walker {
 	struct walk *walk;
 	struct seq_file *output;

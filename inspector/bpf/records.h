@@ -113,7 +113,8 @@ struct task_record {
 };
 _Static_assert(sizeof(struct task_record) == 160, "mirrored in records.rs");
 
-// Most tasks in one page of `iter_members`: they fit into the kernel's buffer for an answer, 32 KiB.
+// Most tasks in one page of `iter_members`: they fit into the kernel's buffer for an answer, 32
+// KiB.
 #define MEMBERS 192 // mirrored in members.rs
 
 // Levels of the kernel's table of process numbers. With 64 entries a node they hold 2^24 numbers,

@@ -11,7 +11,8 @@ pub const REPEAT_MS: u64 = 30_000;
 pub const UNREAD: u64 = 0;
 /// A client that hangs up this close to the end of a killed command has died with that command.
 const KILL_MS: u64 = 5000;
-/// Nobody waits longer for a call that is no step. It may be a subscription, or an unused connection.
+/// Nobody waits longer for a call that is no step. It may be a subscription, or an unused
+/// connection.
 pub const SIDE_CALL_MS: u64 = 10_000;
 
 /// A call keeps its id when it is cut and repeated.

@@ -173,7 +173,8 @@ impl HostClient {
         (call.read)(response, &mut on_progress).await
     }
 
-    /// As [`Self::ask`], on a connection that the caller keeps. Drop that connection after an error.
+    /// As [`Self::ask`], on a connection that the caller keeps. Drop that connection after an
+    /// error.
     pub async fn ask_on<T>(&self, connection: &mut Connection, call: &Call<T>) -> Result<T> {
         let body = box_body(Full::new(call.route.body.clone()));
         connection.headers = self.list_headers();

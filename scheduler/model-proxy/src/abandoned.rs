@@ -25,7 +25,8 @@ type Handover = oneshot::Sender<Call>;
 pub(crate) struct AbandonedResponses(Mutex<VecDeque<(Meaning, oneshot::Sender<Handover>)>>);
 
 impl AbandonedResponses {
-    /// Keeps a response until a retry takes it over, until it is journaled, or until `instance_end`.
+    /// Keeps a response until a retry takes it over, until it is journaled, or until
+    /// `instance_end`.
     pub(crate) fn keep(
         &self,
         meaning: Meaning,

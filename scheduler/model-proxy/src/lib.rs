@@ -17,7 +17,7 @@
 //! | `sent_calls` | keep a call for the retry of a restored agent |
 //! | `generation` | a response while it arrives from the model |
 //! | `upstream`, `egress`, `services`, `keys`, `mask`, `permit` | reach model services |
-//! | `events`, `framing`, `api`, `session`, `meaning` | read the formats of model APIs, without IO |
+//! | `events`, `framing`, `api`, `session`, `meaning` | read formats of model APIs, without IO |
 //! | `keeper`, `answer`, `budget`, `error` | used by all |
 //!
 //! The daemon's `agent/` is the keeper. `cluster-tests/model-server` tests the proxy by itself, and

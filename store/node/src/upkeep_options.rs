@@ -9,8 +9,8 @@ use tidepool_proto::size::parse_size;
 use tidepool_startup::seconds::parse_time;
 use tidepool_store_client::operator::retention::check_automation;
 
-const RULE_KEYS: &str = "keep-last, keep-within, hourly, daily, weekly, expire-turns, expire-stopped, \
-     expire-sleeping, expire-snapshots, expire-templates, expire-images";
+const RULE_KEYS: &str = "keep-last, keep-within, hourly, daily, weekly, expire-turns, \
+     expire-stopped, expire-sleeping, expire-snapshots, expire-templates, expire-images";
 
 #[derive(Debug, Clone, Args)]
 pub struct UpkeepOptions {

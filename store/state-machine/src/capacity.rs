@@ -13,8 +13,8 @@ fn is_for_sandboxes(host: &Host) -> bool {
     host.state == HostState::Active.code() && !host.is_only_for_requests()
 }
 
-/// Sums up the hosts. `stranded` sandboxes have no host. The `refused` starts count only in an empty
-/// fleet, since other hosts take them otherwise.
+/// Sums up the hosts. `stranded` sandboxes have no host. The `refused` starts count only in an
+/// empty fleet, since other hosts take them otherwise.
 pub fn sum_capacity(hosts: &[LoadedHost<'_>], stranded: usize, refused: usize) -> FleetCapacity {
     let mut sum = FleetCapacity::default();
     let is_empty = !hosts.iter().any(|(host, _)| is_for_sandboxes(host));

@@ -11,7 +11,8 @@
 //! - `handlers`: one function for each command;
 //! - [`mending`], [`placement`], [`retention`], [`expiry`], [`supervisor`], [`ShardMap`]: pure
 //!   decisions;
-//! - [`leases`], [`failover`], `pace`, [`loads`], `host_choice`: the hosts of sandboxes, for the supervisor;
+//! - [`leases`], [`failover`], `pace`, [`loads`], `host_choice`: the hosts of sandboxes, for the
+//!   supervisor;
 //! - [`Command`], [`DomainScope`], [`Reply`], [`Refusal`]: the vocabulary;
 //! - [`ClusterState`], [`Layout`], [`hosts`], `records`, [`keys`], `kv`: the stored rows.
 //!

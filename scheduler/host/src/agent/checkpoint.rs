@@ -103,7 +103,8 @@ impl RequestCheckpoints {
         let stats = turn.await?.stats;
         let frozen = Duration::from_micros(stats.frozen_us);
         if frozen >= NOTICED_FREEZE {
-            // The agent would have waited for its model anyway, so that part is like a user's pause.
+            // The agent would have waited for its model anyway, so that part is like a user's
+            // pause.
             let thawed_at = began_at + Duration::from_micros(stats.captured_us);
             let answered_at = self.answered_at.lock().unwrap_or(thawed_at);
             let hidden = frozen.saturating_sub(thawed_at.saturating_duration_since(answered_at));

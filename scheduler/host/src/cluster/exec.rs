@@ -201,8 +201,9 @@ impl ExecRelay {
         let headers = Vec::from_iter(self.owner.as_deref().map(|owner| (OWNER, owner)));
         // A command with input is hung up if its first request loses its connection.
         let may_repeat = !self.request.is_interactive();
+        let asking = (membership.peers).ask_and_keep(remote.addr, &call, &headers, may_repeat);
         let response = tokio::select! {
-            response = membership.peers.ask_and_keep(remote.addr, &call, &headers, may_repeat) => response,
+            response = asking => response,
             // A host whose disk hangs may take the request and never respond.
             moved = wait_for_departure(&self.host, remote, patience) => Err(moved),
         };

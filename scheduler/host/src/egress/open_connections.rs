@@ -1,5 +1,5 @@
-//! Masks a filtered sandbox whose connections to the outside have ended with the daemon that relayed
-//! them. `keeper.rs` notes each connection, other than to a model server.
+//! Masks a filtered sandbox whose connections to the outside have ended with the daemon that
+//! relayed them. `keeper.rs` notes each connection, other than to a model server.
 
 use std::net::SocketAddrV4;
 use std::sync::Arc;

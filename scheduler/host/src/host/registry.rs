@@ -1,8 +1,8 @@
 //! The sandboxes that this host knows. Every request finds its sandbox here.
 //!
-//! In a cluster, the registry is a cache of the store: it also has the sandboxes of other hosts that
-//! requests have named lately. Each sandbox that does not run on this host has the state `Dead`
-//! here. Periodic work must not do IO for those: see `docs/design/71-large-fleets.md`.
+//! In a cluster, the registry is a cache of the store: it also has the sandboxes of other hosts
+//! that requests have named lately. Each sandbox that does not run on this host has the state
+//! `Dead` here. Periodic work must not do IO for those: see `docs/design/71-large-fleets.md`.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::RangeInclusive;

@@ -1,5 +1,5 @@
-//! Ends a drain that another machine has left on this host's id. Clones of one image use the same id
-//! one after the other, and the store keeps the drain of a notice beyond its machine's end.
+//! Ends a drain that another machine has left on this host's id. Clones of one image use the same
+//! id one after the other, and the store keeps the drain of a notice beyond its machine's end.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
 //! The starts that a host without sandboxes has refused lately. Their clients will ask again, so
-//! they are waiting work of an empty fleet. `room.rs` notes them, and the health check reports them.
+//! they are waiting work of an empty fleet. `room.rs` notes them, and the health check reports
+//! them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

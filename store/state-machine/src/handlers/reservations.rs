@@ -98,7 +98,8 @@ pub(crate) fn change_reservations(
             Change::Reserve => Some(item),
             Change::Insist => old.or(Some(item)),
             Change::ReleaseUnchanged => old.filter(|old| *old != item),
-            // A release may arrive after its sender has given up, and the sandbox has started again.
+            // A release may arrive after its sender has given up, and the sandbox has started
+            // again.
             Change::Release => old.filter(|old| old.since_ms > item.since_ms),
             Change::Clear => None,
         };

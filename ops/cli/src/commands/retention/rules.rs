@@ -61,7 +61,8 @@ pub(crate) struct SetArgs {
     /// Delete a snapshot of the E2B API that no client has used for this long
     #[arg(long, requires = "auto", value_name = "DURATION", value_parser = parse_lifetime)]
     expire_snapshots: Option<Duration>,
-    /// Delete a template of the E2B API, or one of its builds, that no client has used for this long
+    /// Delete a template of the E2B API, or one of its builds, that no client has used for this
+    /// long
     #[arg(long, requires = "auto", value_name = "DURATION", value_parser = parse_lifetime)]
     expire_templates: Option<Duration>,
     /// Delete an image that no sandbox has used for this long

@@ -1,4 +1,4 @@
-//! What fills the store, and the rules that bound it.
+//! Tests of the store's space: its report, and the rules that bound it.
 
 use serde_json::{Value, json};
 use tidepool_host_client::calls;

@@ -187,7 +187,8 @@ impl RootPage<'_> {
         Owner { kind, team }
     }
 
-    /// Returns `None` for a removed sandbox. Damage does so too: statistics must stop no collection.
+    /// Returns `None` for a removed sandbox. Damage does so too: statistics must stop no
+    /// collection.
     fn load_owner(&self, id: SandboxId) -> Option<(SandboxId, Owner, Option<CheckpointId>)> {
         let row = self.context.db.get_state(self.group, &keys::sandbox(&id));
         let sandbox = SandboxState::decode(&row.ok()??).ok()?;

@@ -21,7 +21,8 @@ struct Known {
 }
 
 impl Known {
-    /// A table has a seventh more slots than its capacity, and the allocator takes 16 bytes a block.
+    /// A table has a seventh more slots than its capacity, and the allocator takes 16 bytes a
+    /// block.
     fn estimate_memory(&self) -> usize {
         let slot = size_of::<(ChunkName, Vec<ChunkName>)>() + 1;
         let used = self.links.values().filter(|links| !links.is_empty());

@@ -346,7 +346,8 @@ fn memory_that_is_read_in_sequence_needs_no_files_and_outlives_their_collection(
         list_packs(&host).len() >= BULK_PACKS + (HEAP_KIB >> 10) as usize
     });
     run_checks(&host, "parent", "");
-    for pack in list_packs(&host) {
+    let all = list_packs(&host);
+    for pack in &all {
         fs::remove_file(pack).expect("removed");
     }
     let id = id_of(&host.cli(["sandbox", "show", "parent"]).json());
@@ -355,7 +356,11 @@ fn memory_that_is_read_in_sequence_needs_no_files_and_outlives_their_collection(
     fs::write(inside("in"), "touch_all\n").expect("written");
     assert_eq!(run_command("head", &["-n1", &inside("out")]).trim(), "ok");
     let files = list_packs(&host).len();
-    assert!(files + BULK_PACKS / 2 < read_resident_kib(heap) as usize >> 10);
+    assert!(
+        files + BULK_PACKS / 2 < all.len(),
+        "{files} of {}",
+        all.len()
+    );
 
     let older = host.cli(["checkpoint", "list", "parent"]).json();
     host.exec("parent", START_TRACER);

@@ -14,6 +14,7 @@ mod model_servers;
 mod needs;
 mod old_init;
 mod operator;
+mod quotas;
 mod rolling;
 mod rows;
 mod spot;

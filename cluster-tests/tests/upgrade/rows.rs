@@ -24,7 +24,7 @@ const LISTINGS: [&str; 4] = [
     "write list payer",
 ];
 
-fn run_as_member(host: &TestHost, token: &Value, line: &str) -> CommandOutput {
+pub(super) fn run_as_member(host: &TestHost, token: &Value, line: &str) -> CommandOutput {
     let mut command = host.command(line.split(' '));
     command.env("TIDEPOOL_TOKEN", token["token"].as_str().unwrap());
     command.output().unwrap().into()

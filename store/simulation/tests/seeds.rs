@@ -74,6 +74,15 @@ fn cluster_converges_after_a_second_death_beside_a_change_of_members() {
 }
 
 #[test]
+fn only_voter_with_a_full_disk_answers_no_read_behind_its_learner() {
+    let plan = Plan {
+        mends: Some(true),
+        ..new_plan(9_500_080..9_500_081, None)
+    };
+    assert_eq!(run_plan(&plan).1, Vec::<String>::new());
+}
+
+#[test]
 fn same_seeds_have_the_same_trace_hash() {
     let (first, _) = run_plan(&new_plan(40..52, None));
     let single_threaded = Plan {

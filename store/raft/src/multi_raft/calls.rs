@@ -52,7 +52,7 @@ impl<D: Disk> MultiRaft<D> {
                 leader: None,
             }),
             // The only voter needs no quorum.
-            Some(r) if stalled && r.raft.is_only_voter() && r.raft.has_replayed_log() => Ok(()),
+            Some(r) if stalled && r.raft.is_only_voter() && r.raft.has_newest_state() => Ok(()),
             Some(_) if stalled => Err(self.explain_stall(group)),
             Some(replica) => {
                 if replica.raft.start_read(token).is_ok() {

@@ -259,10 +259,12 @@ impl RaftGroup {
         self.members().has_only_voter(self.config.node)
     }
 
-    /// Whether the state has every write that this node has acknowledged. A loss of power may take
-    /// their effects, which then come back from the log.
-    pub(crate) fn has_replayed_log(&self) -> bool {
-        self.applied >= self.opened_with
+    /// Whether the state of an only voter has every write that any replica has applied. A loss of
+    /// power may take their effects, which then come back from the log. And a learner applies a
+    /// committed entry even while this node has no space for its effects.
+    pub(crate) fn has_newest_state(&self) -> bool {
+        let may_lag = !self.members().learners.is_empty() && self.applied < self.commit();
+        self.applied >= self.opened_with && !may_lag
     }
 
     /// Whether this replica is empty, and an earlier one of this node was not.

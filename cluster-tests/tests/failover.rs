@@ -6,6 +6,7 @@ pub(crate) mod leases;
 mod links;
 mod old_records;
 mod repair;
+mod repetitions;
 mod spot;
 
 use std::ffi::OsStr;

@@ -12,6 +12,8 @@ use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use tidepool_proto::SandboxId;
+use tidepool_proto::api::SandboxInfo;
 
 use crate::connection::{RequestBody, Tunnel, describe_break};
 use crate::error::{ClientError, Result};
@@ -25,6 +27,8 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~')
     .remove(b'@');
 
+const SANDBOXES: &str = "/v1/sandboxes/";
+
 type Headers = &'static [(&'static str, &'static str)];
 type Reader<T> = for<'a> fn(Response<Incoming>, OnProgress<'a>) -> BoxFuture<'a, Result<T>>;
 
@@ -32,6 +36,33 @@ type Reader<T> = for<'a> fn(Response<Incoming>, OnProgress<'a>) -> BoxFuture<'a,
 pub struct Call<T> {
     pub(crate) route: Route,
     pub(crate) read: Reader<T>,
+}
+
+impl<T> Call<T> {
+    /// Splits the target of a request for a part of one sandbox: after the sandbox's name.
+    fn split_at_sandbox(&self) -> Option<(&str, &str)> {
+        let target = &self.route.target;
+        let name_len = target.strip_prefix(SANDBOXES)?.find(['/', '?'])?;
+        Some(target.split_at(SANDBOXES.len() + name_len))
+    }
+
+    /// Returns the call that shows the sandbox of this call, if it concerns one.
+    pub(crate) fn show_own_sandbox(&self) -> Option<Call<SandboxInfo>> {
+        let mut route = Route::new(Method::GET, &[]);
+        route.target = self.split_at_sandbox()?.0.into();
+        Some(route.document())
+    }
+
+    /// Returns the same call with an id in the place of the sandbox's name.
+    pub(crate) fn with_sandbox_id(&self, id: SandboxId) -> Option<Self> {
+        let route = Route {
+            method: self.route.method.clone(),
+            target: format!("{SANDBOXES}{id}{}", self.split_at_sandbox()?.1),
+            headers: self.route.headers,
+            body: self.route.body.clone(),
+        };
+        Some(route.read_by(self.read))
+    }
 }
 
 impl<T> Display for Call<T> {

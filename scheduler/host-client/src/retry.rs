@@ -17,6 +17,8 @@ const HANDOVER_PAUSE: Duration = Duration::from_millis(100);
 const PATIENCE: Duration = Duration::from_secs(120);
 /// A request that was followed for so long had reached its sandbox.
 const STEADY_TIME: Duration = Duration::from_secs(10);
+/// A daemon that needs longer to show a sandbox does not hold up the request itself.
+const LOOKUP_TIME: Duration = Duration::from_secs(2);
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
@@ -126,6 +128,14 @@ impl HostClient {
         key.unwrap_or_default()
     }
 
+    /// Returns the form in which a call is repeated at another daemon, if the call names a sandbox.
+    /// That form has the id: another sandbox may have the name by then, and would not know the key.
+    pub async fn prepare_repetition<T>(&self, call: &Call<T>) -> Option<Call<T>> {
+        let lookup = call.show_own_sandbox().filter(|_| self.has_others())?;
+        let shown = tokio::time::timeout(LOOKUP_TIME, self.ask(&lookup)).await;
+        call.with_sandbox_id(shown.ok()?.ok()?.id)
+    }
+
     /// As [`Self::follow`], for a call with an idempotency key. If its daemon is lost, another one
     /// is asked.
     pub async fn follow_keyed<T>(
@@ -134,6 +144,7 @@ impl HostClient {
         mut on_notice: impl FnMut(Notice) + Send,
     ) -> Result<T> {
         let mut retry = Retry::with_other_hosts(self);
+        let (repetition, mut call) = (self.prepare_repetition(call).await, call);
         loop {
             let on_progress = |progress| on_notice(Notice::Progress(progress));
             let why = match self.follow(call, on_progress).await {
@@ -144,6 +155,7 @@ impl HostClient {
                 return Err(ClientError::Lost(why));
             }
             on_notice(Notice::Repeated(why));
+            call = repetition.as_ref().unwrap_or(call);
         }
     }
 

@@ -20,7 +20,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Serialize;
 use tidepool_basics::tasks;
-use tidepool_host_client::{ClientError, Events, Retry, calls, generate_key};
+use tidepool_host_client::{Call, ClientError, Events, Retry, calls, generate_key};
 use tidepool_proto::ErrorReason;
 use tidepool_proto::api::{ApiError, ExecEvent, ExecRequest, TurnInfo};
 use tidepool_proto::exec_output::{OutputReader, ReadEvent};
@@ -284,13 +284,17 @@ impl Exec {
         let may_repeat = !self.request.stdin && self.request.tty.is_none();
         let mut reader = OutputReader::default();
         let mut retry = Retry::with_other_hosts(&self.client.host);
+        let first = calls::run_exec(sandbox, &self.request);
+        let repetition = match may_repeat {
+            true => self.client.host.prepare_repetition(&first).await,
+            false => None,
+        };
+        let mut call = &first;
         loop {
-            match self
-                .handle_answer(sandbox, sink, started, &mut reader)
-                .await
-            {
+            match self.handle_answer(call, sink, started, &mut reader).await {
                 Err(f) if f.outcome_unknown && may_repeat && retry.wait_for_next().await => {
                     self.ui.note(&format!("{}; asking another host", f.message));
+                    call = repetition.as_ref().unwrap_or(call);
                 }
                 Err(mut f) if f.outcome_unknown => {
                     if let Some(refusal) = self.client.find_token_refusal().await {
@@ -308,13 +312,12 @@ impl Exec {
     /// Sends the request and handles the events of one daemon.
     async fn handle_answer(
         &self,
-        sandbox: &str,
+        call: &Call<Events<ExecEvent>>,
         sink: &mut OutputSink,
         started: &mut Option<Links>,
         reader: &mut OutputReader,
     ) -> Result<FinishedCommand, Failure> {
-        let call = calls::run_exec(sandbox, &self.request);
-        let mut events = match self.client.host.ask(&call).await {
+        let mut events = match self.client.host.ask(call).await {
             Ok(events) => events,
             Err(ClientError::Lost(why)) => return Err(self.connection_lost(&why)),
             Err(e) => return Err(e.into()),

@@ -50,6 +50,10 @@ impl PackNeeds {
         })
     }
 
+    pub(super) fn is_spent(&self, pack: u32) -> bool {
+        (self.0[pack as usize].as_ref()).is_none_or(|need| need.unplaced_bytes == 0)
+    }
+
     /// Counts a part of an image. No part may be counted twice.
     pub(super) fn note_placed(&mut self, placed: PackSlice) -> Progress {
         let Some(need) = &mut self.0[placed.pack as usize] else {

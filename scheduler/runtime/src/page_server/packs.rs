@@ -155,13 +155,14 @@ impl PackReader {
             if slots.is_some_and(|slots| slots.find(pack).is_some()) {
                 return Ok(());
             }
-            let awaited = slots.and_then(|slots| slots.find_awaited(pack));
-            if awaited.is_some() && since.elapsed() < ASK_AGAIN {
-                (self.pause)(awaited, LONGEST_PAUSE)?;
-                continue;
-            }
-            if self.open_pack(pack)?.is_some() {
+            let is_awaited = slots.is_some_and(|slots| slots.find_awaited(pack).is_some());
+            let has_patience = is_awaited && since.elapsed() < ASK_AGAIN;
+            if !has_patience && self.open_pack(pack)?.is_some() {
                 return Ok(());
+            }
+            if let Some(socket) = (self.slots.as_ref()).and_then(|slots| slots.find_awaited(pack)) {
+                (self.pause)(Some(socket), LONGEST_PAUSE)?;
+                continue;
             }
             if let Ok(reason) = std::fs::read_to_string(self.dir.loss(&name)) {
                 return Err(io::Error::other(reason));

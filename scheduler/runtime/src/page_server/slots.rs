@@ -155,7 +155,7 @@ impl PackSlots {
                 return Err(io::ErrorKind::InvalidData.into());
             };
             *slot = match len as usize {
-                ..=MAX_CHUNK_LEN => Slot::Filled { pack, len },
+                ..=MAX_CHUNK_LEN if !self.needs.is_spent(pack) => Slot::Filled { pack, len },
                 _ => Slot::Free,
             };
         }
@@ -201,15 +201,21 @@ impl PackSlots {
         let is_awaiting = (self.slots.iter()).any(|slot| matches!(slot, Slot::Asked { .. }));
         if !std::mem::take(&mut self.is_used_since_sweep) && !is_awaiting {
             self.slots.fill(Slot::Free);
-            let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            fallocate(&self.memory, flags, 0, MEMORY_BYTES as u64)?;
+            self.free_memory()?;
         }
         Ok(())
+    }
+
+    fn free_memory(&self) -> io::Result<()> {
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        Ok(fallocate(&self.memory, flags, 0, MEMORY_BYTES as u64)?)
     }
 }
 
 impl Drop for PackSlots {
     fn drop(&mut self) {
+        // The guard has a copy of the mapping.
+        let _ = self.free_memory();
         // SAFETY: `new` has mapped these bytes, and nothing borrows them any more.
         unsafe { libc::munmap(self.mapping.cast_mut().cast(), MEMORY_BYTES) };
     }
@@ -286,6 +292,9 @@ mod tests {
         daemon.answer(5, None);
         slots.read_answers().unwrap();
         assert!(slots.find(5).is_none() && slots.ask(30).unwrap());
+        daemon.answer(0, Some(&[1]));
+        slots.read_answers().unwrap();
+        assert!(slots.find(0).is_none() && slots.ask(31).unwrap());
         drop(daemon);
         assert!(slots.read_answers().is_err());
     }

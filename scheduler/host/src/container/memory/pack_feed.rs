@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 
 use crate::container::memory::packs::PackCache;
 
-/// The background leaves the packs to a server that has asked for one within this time.
+/// The background leaves the packs to a server that awaits one, or has got one within this time.
 const BUSY_TIME: Duration = Duration::from_millis(100);
 
 /// What the only server of a claim has done with its slots.
@@ -30,7 +30,8 @@ struct FeedState {
     has_server: bool,
     /// All further packs need files.
     has_ended: bool,
-    asked_at: Option<Instant>,
+    awaited_packs: usize,
+    answered_at: Option<Instant>,
     spent: HashSet<ChunkName>,
 }
 
@@ -48,7 +49,10 @@ impl Feed {
         let (channel, socket, memory) = SlotChannel::open().ok()?;
         let socket = UnixStream::from_std(socket).ok()?;
         let (this, cache, names) = (self.clone(), cache.clone(), names.to_vec());
-        tasks::spawn(this.answer(cache, names, socket, Arc::new(memory)));
+        tasks::spawn(async move {
+            let _ = this.answer(cache, names, socket, Arc::new(memory)).await;
+            this.end();
+        });
         Some(channel)
     }
 
@@ -76,7 +80,8 @@ impl Feed {
     pub(super) async fn wait_until_idle(&self) {
         let is_busy = || {
             let state = self.0.lock();
-            !state.has_ended && state.asked_at.is_some_and(|at| at.elapsed() < BUSY_TIME)
+            let is_recent = state.answered_at.is_some_and(|at| at.elapsed() < BUSY_TIME);
+            !state.has_ended && (state.awaited_packs > 0 || is_recent)
         };
         while is_busy() {
             tokio::time::sleep(BUSY_TIME).await;
@@ -85,7 +90,7 @@ impl Feed {
 
     /// Ends with the server. After an error, the closed socket sends the server to the files.
     async fn answer(
-        self: Arc<Self>,
+        &self,
         cache: Arc<PackCache>,
         names: Vec<ChunkName>,
         socket: UnixStream,
@@ -99,6 +104,8 @@ impl Feed {
                 Some(answer) = fills.join_next() => {
                     let answer: [u8; 8] = answer?;
                     socket.write_all(&answer).await?;
+                    let mut state = self.0.lock();
+                    (state.awaited_packs, state.answered_at) = (fills.len(), Some(Instant::now()));
                 }
                 read = socket.read(&mut message[received..]) => match read? {
                     0 => return Ok(()),
@@ -113,7 +120,7 @@ impl Feed {
                 SlotRequest::Spent { pack } => self.note_spent(*find_name(pack)?),
                 SlotRequest::Fill { pack, slot } => {
                     let mut state = self.0.lock();
-                    state.asked_at = Some(Instant::now());
+                    state.awaited_packs = fills.len() + 1;
                     let (name, needs_file) = (*find_name(pack)?, state.has_ended);
                     let (cache, memory) = (cache.clone(), memory.clone());
                     fills.spawn_blocking(move || {

@@ -345,7 +345,7 @@ impl PackClaim {
     }
 
     pub(crate) fn max_bytes(&self) -> u64 {
-        (self.names.len() * MAX_CHUNK_LEN) as u64
+        (self.feed.drop_spent(&self.names).len() * MAX_CHUNK_LEN) as u64
     }
 
     /// Notes that an adopted server has spent packs, whose names are not known.

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use raft::eraftpb::{ConfState, Message};
+use raft::eraftpb::{ConfState, HardState, Message};
 use tidepool_proto::{GroupId, NodeId};
 
-use super::{MAX_LAG, MultiRaft};
+use super::{INITIAL_LOG_POSITION, MAX_LAG, MultiRaft, bootstrap};
 use crate::api::{Action, MultiRaftError, Rejection};
 use crate::disk::{Disk, DiskError, DiskOp};
 use crate::envelope::Body;
@@ -103,17 +103,31 @@ impl<D: Disk> MultiRaft<D> {
         Ok(())
     }
 
-    /// Creates one of the first replicas of a group from the writes `first_state`.
+    /// Creates one of the first replicas of a group. It replaces an empty replica, which the
+    /// message of a faster founder has created: that founder may die before it has filled it.
     pub(super) fn found_replica(
         &mut self,
         group: GroupId,
-        first_state: &[DiskOp],
+        voters: &[NodeId],
     ) -> Result<(), MultiRaftError> {
-        // A term outlives its replica. A node that has forgotten its log must not vote again.
-        if self.replicas.contains_key(&group) || self.disk.load(group)?.hard.term > 0 {
+        let replica = self.replicas.get(&group);
+        // A waiting batch may have writes of the empty replica.
+        if replica.is_some_and(|r| !r.raft.members().voters.is_empty() || self.batch.is_some()) {
             return Ok(());
         }
-        match self.disk.write(first_state, true) {
+        // A commit index outlives its replica. A node that has forgotten its log must not vote.
+        let stored = self.disk.load(group)?.hard;
+        if stored.commit > 0 {
+            return Ok(());
+        }
+        let mut ops = vec![DiskOp::ClearStage { group }];
+        ops.extend(bootstrap(group, voters));
+        if stored.term >= INITIAL_LOG_POSITION.term {
+            let commit = INITIAL_LOG_POSITION.index.0;
+            let hard = HardState { commit, ..stored };
+            ops.push(DiskOp::Hard { group, hard });
+        }
+        match self.disk.write(&ops, true) {
             Ok(()) => {}
             Err(DiskError::Full(_)) => return Ok(()),
             Err(e) => return Err(e.into()),

@@ -234,7 +234,7 @@ impl<D: Disk> MultiRaft<D> {
             }
             Input::Order(Order::Found { group, voters }) => {
                 if voters.contains(&self.config.node) {
-                    self.found_replica(group, &bootstrap(group, &voters))?;
+                    self.found_replica(group, &voters)?;
                 }
             }
             Input::Order(Order::Transfer { group, to }) => {

@@ -100,6 +100,38 @@ fn founder_that_missed_the_founding_votes_after_another_one_died() {
 }
 
 #[test]
+fn founders_that_have_voted_with_an_empty_replica_go_on_without_the_first_one() {
+    let mut c = Cluster::new(&[], &[], &[1, 2, 3]);
+    let last = LogPosition {
+        index: LogIndex(5),
+        term: 1,
+    };
+    for node in [2, 3] {
+        let mut ask = Message::default();
+        ask.set_msg_type(MessageType::MsgRequestVote);
+        (ask.from, ask.to) = (1, node);
+        (ask.term, ask.log_term, ask.index) = (2, last.term, last.index.0);
+        let envelope = Envelope {
+            group: GROUP.0,
+            body: Body::Raft(Box::new(ask)),
+        };
+        let (core, from) = (c.nodes.get_mut(&node).unwrap(), NodeId(1));
+        core.handle(1, Input::Message { from, envelope }).unwrap();
+        core.process_ready().unwrap();
+        let (group, voters) = (GROUP, [1, 2, 3].map(NodeId).to_vec());
+        (core.handle(1, Input::Order(Order::Found { group, voters }))).unwrap();
+        let status = core.status(GROUP).unwrap();
+        assert_eq!((status.term, status.commit), (2, last.index));
+    }
+    c.isolate(&[1]);
+    let leader = c.elect(GROUP, None);
+    let token = c.add(leader, GROUP, 1);
+    c.ticks(5);
+    assert!(c.answers[&token].is_ok());
+    assert_eq!(c.rows(2, GROUP), c.rows(3, GROUP));
+}
+
+#[test]
 fn member_that_has_deleted_its_log_never_votes_without_one() {
     let mut c = Cluster::new(&[GROUP], &[1, 2, 4], &[3]);
     c.elect(GROUP, None);

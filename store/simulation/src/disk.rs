@@ -234,12 +234,16 @@ impl SimDisk {
     pub(crate) fn crash(mut self) -> Self {
         let mut writes = std::mem::take(&mut self.unsynced);
         self.syncing = 0;
-        let mut synced_at = None;
+        let (mut synced_at, mut torn_applied) = (None, Vec::new());
         if let Some(torn) = self.torn_batch.take() {
+            torn_applied = self.list_applied(&torn.ops);
             writes.push(UnsyncedWrite::Batch(torn.ops));
             synced_at = torn.with_sync.then_some(writes.len());
         }
         let surviving = self.rng.below(writes.len() as u64 + 1) as usize;
+        if surviving < writes.len() {
+            torn_applied.clear();
+        }
         // A batch with a sync is written after the bodies, so it survives only with them.
         let all_bodies_survive = synced_at.is_some_and(|at| at <= surviving);
         for write in writes.into_iter().take(surviving) {
@@ -257,7 +261,33 @@ impl SimDisk {
         self.held_bodies.clear();
         self.writes_until_failure = None;
         self.changed_groups = self.current.keys().copied().collect();
+        self.report_applied(torn_applied);
         self
+    }
+
+    /// Lists the groups whose applied index a batch will change, each with that index before.
+    /// A group that installs a raft snapshot has none.
+    fn list_applied(&self, batch: &[DiskOp]) -> Vec<(GroupId, Option<LogIndex>)> {
+        let list = |is_wanted: fn(&&DiskOp) -> bool| {
+            BTreeSet::from_iter(batch.iter().filter(is_wanted).map(group_of))
+        };
+        let installed = list(|op| matches!(op, DiskOp::Install { .. }));
+        let describe = |group| {
+            let applied = self.current.get(&group).map(|replica| replica.applied);
+            let from = applied.unwrap_or(LogIndex::ZERO);
+            (group, (!installed.contains(&group)).then_some(from))
+        };
+        let groups = list(|op| matches!(op, DiskOp::Applied { .. }));
+        groups.into_iter().map(describe).collect()
+    }
+
+    fn report_applied(&self, applied: Vec<(GroupId, Option<LogIndex>)>) {
+        for (group, from) in applied {
+            if let Some(replica) = self.current.get(&group) {
+                let mut observer = self.observer.borrow_mut();
+                observer.check_applied(self.node, group, from, replica);
+            }
+        }
     }
 
     /// Checks the logs that a batch changed.
@@ -306,26 +336,10 @@ impl Disk for SimDisk {
         } else {
             UNSYNCED_WRITE_US
         };
-        let mut applied_before = BTreeMap::new();
-        let mut installed = BTreeSet::new();
+        let applied = self.list_applied(batch);
         for op in batch {
-            let group = group_of(op);
-            match op {
-                DiskOp::Applied { .. } => {
-                    let applied = self
-                        .current
-                        .get(&group)
-                        .map_or(LogIndex::ZERO, |r| r.applied);
-                    applied_before.entry(group).or_insert(applied);
-                }
-                DiskOp::State { .. } => {
-                    self.changed_groups.insert(group);
-                }
-                DiskOp::Install { .. } => {
-                    self.changed_groups.insert(group);
-                    installed.insert(group);
-                }
-                _ => {}
+            if matches!(op, DiskOp::State { .. } | DiskOp::Install { .. }) {
+                self.changed_groups.insert(group_of(op));
             }
             apply_op(&mut self.current, op);
         }
@@ -335,13 +349,7 @@ impl Disk for SimDisk {
             self.sync();
         }
         self.check_logs(batch);
-        for (group, applied) in applied_before {
-            if let Some(replica) = self.current.get(&group) {
-                let from = (!installed.contains(&group)).then_some(applied);
-                let mut observer = self.observer.borrow_mut();
-                observer.check_applied(self.node, group, from, replica);
-            }
-        }
+        self.report_applied(applied);
         Ok(())
     }
 

@@ -37,6 +37,14 @@ impl MendingRules {
         }
     }
 
+    /// Whether a node is among the newest members of a group. A removed replica may not know yet.
+    pub(crate) fn is_member(&self, group: GroupId, node: NodeId) -> bool {
+        self.members.get(&group).is_some_and(|(_, conf)| {
+            let lists = [&conf.voters, &conf.voters_outgoing, &conf.learners];
+            lists.iter().any(|list| list.contains(&node.0))
+        })
+    }
+
     pub(crate) fn note_answer(&mut self, node: NodeId, survey_began: Duration) {
         self.answers.entry(node).or_default().insert(survey_began);
     }

@@ -105,17 +105,14 @@ impl Cluster {
         copies.collect::<Vec<_>>().join(", ")
     }
 
-    /// Counts the other nodes that have the newest row and a whole body of a chunk. If it is in two
-    /// groups, the lower count applies.
+    /// Counts the other members that have the newest row and a whole body of a chunk. If it is in
+    /// two groups, the lower count applies.
     pub(super) fn count_other_copies(&self, node: NodeId, name: &ChunkName) -> usize {
         let checker = self.node_env.checker.borrow();
         let others = self.member_disks().filter(|(id, _)| *id != node);
-        let disks = others.map(|(_, disk)| disk);
         let count = |group| {
-            disks
-                .clone()
-                .filter(|disk| checker.has_copy(group, name, disk))
-                .count()
+            let members = (others.clone()).filter(|(id, _)| checker.mending.is_member(group, *id));
+            (members.filter(|(_, disk)| checker.has_copy(group, name, disk))).count()
         };
         let groups = checker.list_groups_with(name).into_iter();
         groups.map(count).min().unwrap_or(0)

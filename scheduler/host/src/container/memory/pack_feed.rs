@@ -9,19 +9,19 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tidepool_basics::tasks;
-use tidepool_fs::ChunkSource;
 use tidepool_proto::ChunkName;
 use tidepool_runtime::{SlotChannel, SlotMemory, SlotRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 
-use crate::container::memory::packs::PackCache;
-
 /// The background leaves the packs to a server that awaits one, or has got one within this time.
 const BUSY_TIME: Duration = Duration::from_millis(100);
 
-/// What the only server of a claim has done with its slots.
+/// Returns the plaintext of a pack, and also writes its file if the flag is set. Blocks.
+pub(super) type FetchPack = Arc<dyn Fn(ChunkName, bool) -> Option<Vec<u8>> + Send + Sync>;
+
+/// The progress of a claim's only server with its slots.
 #[derive(Default)]
 pub(super) struct Feed(Mutex<FeedState>);
 
@@ -39,7 +39,7 @@ impl Feed {
     /// Begins to answer a server, if it is the first one. `names` are the packs in its order.
     pub(super) fn open(
         self: &Arc<Self>,
-        cache: &Arc<PackCache>,
+        fetch: FetchPack,
         names: &[ChunkName],
     ) -> Option<SlotChannel> {
         let mut state = self.0.lock();
@@ -48,9 +48,9 @@ impl Feed {
         }
         let (channel, socket, memory) = SlotChannel::open().ok()?;
         let socket = UnixStream::from_std(socket).ok()?;
-        let (this, cache, names) = (self.clone(), cache.clone(), names.to_vec());
+        let (this, names) = (self.clone(), names.to_vec());
         tasks::spawn(async move {
-            let _ = this.answer(cache, names, socket, Arc::new(memory)).await;
+            let _ = this.answer(fetch, names, socket, Arc::new(memory)).await;
             this.end();
         });
         Some(channel)
@@ -91,7 +91,7 @@ impl Feed {
     /// Ends with the server. After an error, the closed socket sends the server to the files.
     async fn answer(
         &self,
-        cache: Arc<PackCache>,
+        fetch: FetchPack,
         names: Vec<ChunkName>,
         socket: UnixStream,
         memory: Arc<SlotMemory>,
@@ -122,17 +122,10 @@ impl Feed {
                     let mut state = self.0.lock();
                     state.awaited_packs = fills.len() + 1;
                     let (name, needs_file) = (*find_name(pack)?, state.has_ended);
-                    let (cache, memory) = (cache.clone(), memory.clone());
-                    fills.spawn_blocking(move || {
-                        cache.note_asked(name);
-                        let mut source = cache.source();
-                        let packs = match needs_file {
-                            true => source.get(&[name]),
-                            false => source.fetcher.get(&[name]),
-                        };
-                        // After a refusal, the server asks for the file, and learns of a loss.
-                        memory.fill(slot, packs.ok().and_then(|mut all| all.pop()).as_deref())
-                    });
+                    let (fetch, memory) = (fetch.clone(), memory.clone());
+                    // After a refusal, the server asks for the file, and learns of a loss.
+                    let fill = move || memory.fill(slot, fetch(name, needs_file).as_deref());
+                    fills.spawn_blocking(fill);
                 }
             }
         }

@@ -214,7 +214,7 @@ impl PackCache {
     }
 
     /// Adds a pack to the read lists of its dumps.
-    pub(super) fn note_asked(&self, name: ChunkName) {
+    fn note_asked(&self, name: ChunkName) {
         for dump in self.learners.lock().iter().filter_map(Weak::upgrade) {
             dump.reads.note_parts(dump.parts.get(&name).copied());
         }
@@ -316,7 +316,17 @@ impl PackCache {
 impl PackClaim {
     /// Returns slots for the page server of the claim's only user.
     pub(crate) fn open_slots(&self) -> Option<SlotChannel> {
-        self.feed.open(&self.cache, &self.names)
+        let cache = self.cache.clone();
+        let fetch = move |name, needs_file| {
+            cache.note_asked(name);
+            let mut source = cache.source();
+            let packs = match needs_file {
+                true => source.get(&[name]),
+                false => source.fetcher.get(&[name]),
+            };
+            packs.ok()?.pop()
+        };
+        self.feed.open(Arc::new(fetch), &self.names)
     }
 
     /// Prepares the claim for a further user. Returns false if it will never have some packs.

@@ -105,17 +105,31 @@ impl Cluster {
         copies.collect::<Vec<_>>().join(", ")
     }
 
-    /// Counts the other members that have the newest row and a whole body of a chunk. If it is in
-    /// two groups, the lower count applies.
-    pub(super) fn count_other_copies(&self, node: NodeId, name: &ChunkName) -> usize {
+    /// Counts the members that `is_counted` accepts, and that have the newest row and a whole body
+    /// of a chunk. If it is in two groups, the lower count applies.
+    fn count_copies(
+        &self,
+        name: &ChunkName,
+        is_counted: impl Fn(GroupId, NodeId) -> bool,
+    ) -> usize {
         let checker = self.node_env.checker.borrow();
-        let others = self.member_disks().filter(|(id, _)| *id != node);
         let count = |group| {
-            let members = (others.clone()).filter(|(id, _)| checker.mending.is_member(group, *id));
-            (members.filter(|(_, disk)| checker.has_copy(group, name, disk))).count()
+            let holders = (self.member_disks()).filter(|(_, d)| checker.has_copy(group, name, d));
+            let members = holders.filter(|(id, _)| checker.mending.is_member(group, *id));
+            members.filter(|(id, _)| is_counted(group, *id)).count()
         };
         let groups = checker.list_groups_with(name).into_iter();
         groups.map(count).min().unwrap_or(0)
+    }
+
+    /// Whether two whole copies of a chunk remain without a node's, also after the present moves.
+    pub(super) fn can_damage(&self, node: NodeId, name: &ChunkName) -> bool {
+        let cluster = self.node_env.checker.borrow().cluster();
+        let targets = Vec::from_iter(cluster.iter().flat_map(placement::targets));
+        let stays = |group: GroupId, id| {
+            (targets.get(group.0 as usize)).is_some_and(|target| target.voters.contains(&id))
+        };
+        self.count_copies(name, |group, id| id != node && stays(group, id)) >= 2
     }
 
     /// Whether the cluster can survive the loss of a node: each present or coming list of voters
@@ -136,7 +150,7 @@ impl Cluster {
         }
         let mut recorded = checker.recorded_chunks();
         lists.iter().all(|voters| keeps_majority(voters))
-            && recorded.all(|name| self.count_other_copies(node, name) >= 1)
+            && recorded.all(|name| self.count_copies(name, |_, id| id != node) >= 1)
     }
 
     /// Checks that every group is on its target nodes, and that each replica is complete.

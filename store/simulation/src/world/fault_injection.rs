@@ -280,7 +280,7 @@ impl World {
         let Some(name) = self.rng.pick(&names).copied() else {
             return;
         };
-        if self.cluster.count_other_copies(node, &name) >= 2 {
+        if self.cluster.can_damage(node, &name) {
             self.change_disk(node, |disk| disk.damage_body(&name));
         }
     }

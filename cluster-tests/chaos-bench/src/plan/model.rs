@@ -11,6 +11,8 @@ use super::script::Action;
 pub(crate) const SLOTS: u64 = 6;
 /// The key of the file that some sandboxes ignore.
 const IGNORED: &str = "ignored";
+/// The key of the file in `/dev/shm`.
+const SHM: &str = "memory-shm";
 
 /// The keys that `workload.c` prints, with their versions. An absent key has version 0.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -64,7 +66,7 @@ impl State {
             Action::Ignored => self.set(IGNORED, version),
             Action::Append => self.add("log", 1),
             Action::Slow | Action::Agent => self.add("log", 2),
-            Action::Shm => self.set("memory-shm", version),
+            Action::Shm => self.set(SHM, version),
             Action::Memory => {
                 self.set(format!("memory{slot}"), version);
                 self.add("memory-writes", 1);
@@ -80,6 +82,10 @@ impl State {
 
     pub(crate) fn has_memory(&self) -> bool {
         self.versions.keys().any(|key| key.starts_with("memory"))
+    }
+
+    pub(crate) fn has_shm_file(&self) -> bool {
+        self.versions.contains_key(SHM)
     }
 
     pub(crate) fn without_memory(&self) -> Self {

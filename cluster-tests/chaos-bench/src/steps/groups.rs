@@ -31,9 +31,11 @@ pub(super) fn describe_source(world: &World, sandbox: &Sandbox) -> String {
     format!("--compose={file} --default-service=main {options}")
 }
 
-/// Lets the other service read the files. Only a command in `main` can end ballast there.
+/// Lets the other service read the files. Only a command in `main` can end ballast there, or
+/// see the `/dev/shm` of `main`.
 pub(super) fn choose_service(sandbox: &Sandbox, action: Action) -> Option<String> {
-    let is_calm = !sandbox.state.has_ballast && !sandbox.state.may_lack_memory;
-    (action == Action::Read && is_calm && sandbox.has_option(GROUP_WITH_VOLUME))
+    let state = &sandbox.state;
+    let needs_main = state.has_ballast || state.may_lack_memory || state.has_shm_file();
+    (action == Action::Read && !needs_main && sandbox.has_option(GROUP_WITH_VOLUME))
         .then(|| "side".into())
 }

@@ -30,7 +30,8 @@ sys.stdin.read()
 REPLACE_SLEEPER = f"[ ! -e /pid ] || kill $(cat /pid); {START_SLEEPER} echo $! >/pid"
 # While the file of marks exists, the real program starts late.
 LATE_PROGRAM = """#!/bin/sh
-if [ -e {marks} ]; then echo 1 >>{marks}; sleep {delay_s}; echo -1 >>{marks}; fi
+# The file stays open, so a late end does not count for the next measurement.
+if [ -e {marks} ]; then {{ echo 1; sleep {delay_s}; echo -1; }} >>{marks}; fi
 exec {program} "$@"
 """
 

@@ -258,7 +258,9 @@ impl TestHost {
     pub fn start(&mut self) {
         assert!(self.daemon.is_none(), "the daemon is already running");
         self.spawn();
-        let answers = has_happened_within(START_TIMEOUT, || {
+        // Linux 6.18 verifies the probes of release 0.2 for about a minute.
+        let patience = if self.daemon_release.is_some() { 5 } else { 1 };
+        let answers = has_happened_within(patience * START_TIMEOUT, || {
             let daemon = self.daemon.as_mut().expect("just started");
             if let Some(status) = daemon.try_wait().expect("its status can be asked") {
                 panic!("the daemon ended with {status}:\n{}", self.log());

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raft::eraftpb::ConfState;
 use tidepool_proto::{GroupId, NodeId};
-use tidepool_store_raft::LogIndex;
+use tidepool_store_raft::{LogIndex, Members as _};
 use tidepool_store_state_machine::mending::Step;
 use tidepool_store_state_machine::op::Op;
 use tidepool_store_state_machine::{ClusterState, Death, NodeRecord, placement};
@@ -39,10 +39,8 @@ impl MendingRules {
 
     /// Whether a node is among the newest members of a group. A removed replica may not know yet.
     pub(crate) fn is_member(&self, group: GroupId, node: NodeId) -> bool {
-        self.members.get(&group).is_some_and(|(_, conf)| {
-            let lists = [&conf.voters, &conf.voters_outgoing, &conf.learners];
-            lists.iter().any(|list| list.contains(&node.0))
-        })
+        let newest = self.members.get(&group);
+        newest.is_some_and(|(_, conf)| conf.all_members().any(|member| member == node))
     }
 
     pub(crate) fn note_answer(&mut self, node: NodeId, survey_began: Duration) {

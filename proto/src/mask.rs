@@ -54,6 +54,13 @@ pub enum Disturbance<'a> {
     CutCall {
         why: &'a str,
     },
+    /// The host could not connect to the model server `to`.
+    UnreachableModel {
+        to: &'a str,
+        why: &'a str,
+    },
+    /// Init has not told of its freezes for this long, so nobody can vouch for a result.
+    SilentInit(Duration),
     ClockJump(Duration),
     Replay {
         turn: TurnNo,
@@ -90,6 +97,8 @@ impl Disturbance<'_> {
             Self::SecondRun { difference, .. } => (Kind::SecondRun, difference.is_some(), None),
             Self::LostOutput => (Kind::OutputLost, true, None),
             Self::CutCall { .. } => (Kind::CallCut, true, None),
+            Self::UnreachableModel { .. } => (Kind::ModelUnreachable, true, None),
+            Self::SilentInit(_) => (Kind::HostFreeze, true, None),
             Self::ClockJump(time) => (Kind::ClockJump, false, Some(time)),
             Self::Replay { is_undone, .. } => (Kind::Replay, is_undone, None),
             Self::ReorderedReplay(_) => (Kind::Replay, true, None),
@@ -148,6 +157,13 @@ impl Disturbance<'_> {
                 "output of the command was lost while its host did not read it".into()
             }
             Self::CutCall { why } => format!("a call to a model was not repeated after {why}"),
+            Self::UnreachableModel { to, why } => {
+                format!("the host could not connect to the model server {to}: {why}")
+            }
+            Self::SilentInit(time) => format!(
+                "the host cannot rule out a freeze, because it has asked the sandbox in vain for {}",
+                show(time)
+            ),
             Self::ClockJump(time) => format!(
                 "the clocks are {} ahead of the checkpoint, because a ready instance has waited",
                 show(time)

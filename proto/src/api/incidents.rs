@@ -34,6 +34,8 @@ pub enum IncidentKind {
     OutputLost,
     /// Tidepool has cut a call to a model, and the agent has not repeated that call.
     CallCut,
+    /// The host could not connect to a model server, and no later call has been answered.
+    ModelUnreachable,
     /// A kind that this release does not know.
     #[serde(other)]
     Other,
@@ -55,6 +57,7 @@ impl IncidentKind {
             Self::StartTimesChanged => "start_times_changed",
             Self::OutputLost => "output_lost",
             Self::CallCut => "call_cut",
+            Self::ModelUnreachable => "model_unreachable",
             Self::Other => "other",
         }
     }
@@ -183,7 +186,7 @@ mod tests {
     fn kinds_have_their_names_in_json_and_an_unknown_kind_keeps_its_mask() {
         let of_memory = [ProcessesLost, HostMemoryKill, HostFreeze, HostShortage];
         let of_restores = [Failover, ClockJump, ConnectionCut, StartTimesChanged];
-        let of_commands = [SecondRun, Replay, OutputLost, CallCut];
+        let of_commands = [SecondRun, Replay, OutputLost, CallCut, ModelUnreachable];
         for kind in [&of_memory[..], &of_restores, &of_commands].concat() {
             let incident = Incident::new(kind, true, &"é".repeat(1000));
             assert_eq!(serde_json::json!(incident)["kind"], incident.kind.name());

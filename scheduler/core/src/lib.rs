@@ -10,7 +10,8 @@
 //!   [`expiry`] (times to live), [`groups`] (the layout of a group of containers),
 //!   [`untouched`] (when servers keep their dump), [`undone`] (the turns that a rollback gave up),
 //!   [`cgroup_mounts`] (the mounts that a host uses), [`start_health`] (whether its starts fail),
-//!   [`awaited_calls`] (the calls to a model that an agent has to repeat).
+//!   [`awaited_calls`] (the calls to a model that an agent has to repeat),
+//!   [`incident_book`] (the mask, and the result that reports each incident).
 //! - Algorithms: [`diff`] (two trees), [`changes`] (two checkpoints with their images),
 //!   [`patch_paths`] (the same, as git sees them), [`merge`] (three), [`pages`] (memory images) and
 //!   [`rechunking`] (changed files) over [`chunking`].
@@ -50,6 +51,7 @@ pub mod expiry;
 pub mod groups;
 pub mod idleness;
 pub mod ignore;
+pub mod incident_book;
 pub mod journal;
 pub mod life_cycle;
 pub mod merge;

@@ -7,6 +7,8 @@ mod common;
 mod diff;
 mod engine;
 mod expiry;
+mod incident_book;
+mod incident_model;
 mod mountinfo;
 mod pages;
 mod rechunking;

@@ -116,7 +116,7 @@ impl AgentTurn {
         record.stats.sent_bytes = uploaded.sent.bytes;
         let divergence = state.untold_divergence.as_deref();
         record.evidence.not_covered = Vec::from_iter(divergence.map(Evidence::describe_divergence));
-        record.evidence.add_incidents(&state.list_untold());
+        state.add_page(&mut record, None);
         record.conversation = Conversation {
             unseen_from: Some(self.instance.journal.mark_unseen(turn)),
             answer: Some(answer.clone()),

@@ -10,8 +10,9 @@ use std::time::Instant;
 
 use tidepool_basics::tasks;
 use tidepool_proto::manifest::Manifest;
-use tidepool_proto::{Epoch, ErrorReason, SandboxId};
+use tidepool_proto::{Epoch, ErrorReason, SandboxId, TurnNo};
 use tidepool_runtime::SandboxSpec;
+use tidepool_scheduler_core::incident_book::IncidentBook;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio_util::task::AbortOnDropHandle;
@@ -91,7 +92,12 @@ impl Launcher {
             .start(&launch, report)
             .await?;
         let running = self
-            .start_services(sandbox, started, local, Past::default())
+            .start_services(
+                sandbox,
+                started,
+                (local, IncidentBook::default()),
+                Past::default(),
+            )
             .await?;
         install_authority(&self.context, sandbox, &running).await?;
         // Saved only now, or a later daemon would mistake half a start for a running sandbox.
@@ -107,10 +113,10 @@ impl Launcher {
         sandbox: &Arc<Sandbox>,
         epoch: Epoch,
         manifest: &Manifest,
-        (staged, paused_ms): (Box<dyn Staged>, Option<u64>),
+        (staged, paused_ms, book): (Box<dyn Staged>, Option<u64>, IncidentBook),
         report: &Reporter,
     ) -> Result<RunningSandbox> {
-        let start = self.launch_staged(sandbox, epoch, manifest, (staged, paused_ms), report);
+        let start = self.launch_staged(sandbox, epoch, manifest, (staged, paused_ms, book), report);
         start_under_lease(&self.context, sandbox, Box::pin(start)).await
     }
 
@@ -119,7 +125,7 @@ impl Launcher {
         sandbox: &Arc<Sandbox>,
         epoch: Epoch,
         manifest: &Manifest,
-        (staged, paused_ms): (Box<dyn Staged>, Option<u64>),
+        (staged, paused_ms, book): (Box<dyn Staged>, Option<u64>, IncidentBook),
         report: &Reporter,
     ) -> Result<RunningSandbox> {
         let starting = sandbox.lock_instance().await;
@@ -145,7 +151,8 @@ impl Launcher {
             checkpoint: Some(manifest),
             is_adopted: false,
         };
-        let mut running = match self.start_services(sandbox, started, local, past).await {
+        let services = self.start_services(sandbox, started, (local, book), past);
+        let mut running = match services.await {
             Err(e) if has_processes => return Err(offer_files_only(e)),
             running => running?,
         };
@@ -186,6 +193,7 @@ impl Launcher {
         &self,
         sandbox: &Arc<Sandbox>,
         local: &LocalRecord,
+        book: IncidentBook,
         newest: Option<&Manifest>,
     ) -> Result<Adoption<RunningSandbox>> {
         let launch = self.describe_launch(sandbox, local)?;
@@ -205,7 +213,7 @@ impl Launcher {
             is_adopted: true,
         };
         let mut running = self
-            .start_services(sandbox, started, local.clone(), past)
+            .start_services(sandbox, started, (local.clone(), book), past)
             .await?;
         if let Some(proxy) = &running.proxy {
             proxy.journal.mark_adopted();
@@ -288,8 +296,7 @@ impl Launcher {
             has_died: false,
             lacks_user_namespace: false,
             has_second_name: sandbox.has_second_name(),
-            untold: Default::default(),
-            mask: Default::default(),
+            book: Default::default(),
         }
     }
 
@@ -323,13 +330,15 @@ impl Launcher {
         &self,
         sandbox: &Arc<Sandbox>,
         started: Started,
-        mut local: LocalRecord,
+        (mut local, book): (LocalRecord, IncidentBook),
         past: Past<'_>,
     ) -> Result<RunningSandbox> {
         let instance = started.instance;
         local.pristine = started.pristine;
-        // Those reports are about an earlier instance.
-        *sandbox.reported.lock() = Default::default();
+        if !past.is_adopted {
+            book.save_over(&mut local.book, TurnNo(0));
+        }
+        let book = sandbox.share_book(book);
         let keys = &self.context.store.used_keys;
         let proxy = RunningProxy::start(&self.context, sandbox, &instance, past).await?;
         let parts = (&local, proxy.as_ref());
@@ -347,6 +356,7 @@ impl Launcher {
             _main_watch: watch_main_command(&self.context, sandbox),
             _death_watch: DeathWatch::start(sandbox.id, instance.clone(), self.deaths.clone()),
             jobs: OpenJobs::default(),
+            book,
             are_jobs_unlisted: false,
             seen_shortages: self.context.room.count_shortages(),
             seen_limit_hits: 0,

@@ -16,6 +16,7 @@ use tidepool_proto::turn::Verdict;
 use tidepool_proto::{Epoch, GcRound, TreeId, needs};
 use tidepool_runtime::BoundDir;
 use tidepool_scheduler_core::groups::find_default;
+use tidepool_scheduler_core::incident_book::IncidentBook;
 
 use crate::backend::BEFORE_CREATION;
 use crate::egress::trust::install_authority;
@@ -247,7 +248,8 @@ impl Attachments {
         };
         let staged = host.stage(sandbox.id, &manifest, None, report).await?;
         let launcher = &host.launcher;
-        let running = launcher.start_staged(sandbox, epoch, &manifest, (staged, None), report);
+        let start = (staged, None, IncidentBook::default());
+        let running = launcher.start_staged(sandbox, epoch, &manifest, start, report);
         let running = running.await?;
         install_authority(host, sandbox, &running).await?;
         Ok(running)

@@ -215,7 +215,7 @@ async fn commit_incidents(host: &Host, sandbox: &Sandbox, state: &mut TurnState)
     let (key, text) = (generate_key("kill"), "(the host ran out of memory)".into());
     let turn = newest.turn.next();
     let mut record = build_host_record(turn, &key, text, Verdict::Clean, newest.checkpoint);
-    record.evidence.add_incidents(&state.list_untold());
+    state.add_page(&mut record, None);
     record.conversation.unseen_from = newest.conversation.unseen_from;
     sandbox.turns(host).commit_record(state, &record).await
 }

@@ -10,6 +10,7 @@ use tidepool_proto::placement::{Demand, derive_ticket};
 use tidepool_proto::teams::strip_team;
 use tidepool_proto::{CheckpointId, ErrorKind, GcRound, SandboxId, TurnNo, needs};
 use tidepool_runtime::SandboxSpec;
+use tidepool_scheduler_core::incident_book::{IncidentBook, Page};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tidepool_store_client::Commit;
 
@@ -126,7 +127,8 @@ pub(crate) async fn fork_sandbox(
     let ready_for_ms = ready.as_ref().map(|(claim, _)| claim.waited_ms);
     let claim = ready.as_ref().map(|(claim, _)| claim);
     let counted_wait = claim.and_then(Claim::find_counted_wait);
-    let incidents = list_incidents(&notes, &request, claim);
+    let mut book = open_book(&notes, &request, claim);
+    let (page, incidents) = (book.write_page(FIRST_TURN, None), book.list_unreported());
     // From now on, the end of the fork removes the instance.
     let ready = ready.map(|(claim, instance)| {
         claim.keep();
@@ -151,7 +153,7 @@ pub(crate) async fn fork_sandbox(
         if request.verify {
             verified_bytes = verify_checkpoint(&host.store, &manifest, &report).await?;
         }
-        let committed = commit_fork(host, &parent, checkpoint, &manifest, &incidents);
+        let committed = commit_fork(host, &parent, checkpoint, &manifest, &page);
         if request.stopped {
             committed.await?;
             shelve_fork(host, &fork, &mut state, manifest).await?;
@@ -172,7 +174,7 @@ pub(crate) async fn fork_sandbox(
             verified_bytes + staged.fetched_bytes(),
             staged.has_all_files()?,
         );
-        start_fork(host, &fork, &mut state, (manifest, staged), &report).await?;
+        start_fork(host, &fork, &mut state, (manifest, staged, book), &report).await?;
         Ok::<_, HostError>(fetched)
     };
     let (fetched_bytes, contents_verified) = match started.await {
@@ -187,9 +189,7 @@ pub(crate) async fn fork_sandbox(
     if let Some(running) = state.running.as_ref().filter(|_| notes.paused) {
         running.forget_freezes().await;
     }
-    for incident in incidents.iter() {
-        fork.note_incident(host, &mut state, incident.clone());
-    }
+    fork.log_incidents(host, &incidents);
     if let Some((running, ms)) = state.running.as_ref().zip(counted_wait) {
         running.count_pause(ms).await;
     }
@@ -216,17 +216,18 @@ pub(crate) async fn fork_sandbox(
     })
 }
 
-/// Lists the incidents with which a fork begins.
-fn list_incidents(
+/// Opens the book with which a fork begins.
+fn open_book(
     notes: &CheckpointNotes,
     request: &ForkRequest,
     claim: Option<&Claim>,
-) -> Incidents {
-    let mut incidents = notes.harm.clone();
+) -> IncidentBook {
     let is_loss_wanted = request.files_only || notes.drops_memory;
-    incidents.extend(describe_lost_processes(notes).filter(|_| !is_loss_wanted));
-    incidents.extend(claim.and_then(Claim::describe_clock_jump));
-    incidents
+    let loss = describe_lost_processes(notes).filter(|_| !is_loss_wanted);
+    let jump = claim.and_then(Claim::describe_clock_jump);
+    let mut book = IncidentBook::branch(&notes.mask, FIRST_TURN);
+    book.note_all(loss.into_iter().chain(jump).collect());
+    book
 }
 
 /// Describes the start of a fork whose request has no options.
@@ -316,9 +317,10 @@ fn plan_fork(
             spec.validate()?;
         }
         // The notes tell of processes and commands that the fork never had.
+        let page = open_book(&plan.notes, request, None).write_page(FIRST_TURN, None);
         let kept = CheckpointNotes {
             ledger: plan.notes.ledger.clone(),
-            harm: list_incidents(&plan.notes, request, None),
+            mask: page.save_mask(),
             ..CheckpointNotes::default()
         };
         plan.manifest.spec = host.store.seal_spec(&spec, &kept);
@@ -402,13 +404,13 @@ async fn commit_fork(
     parent: &Sandbox,
     checkpoint: CheckpointId,
     manifest: &Manifest,
-    incidents: &Incidents,
+    page: &Page,
 ) -> Result<()> {
     let encoded = manifest.encode();
     let id = Manifest::id_of(&encoded);
     let description = format!("(fork of {} at {})", parent.record.name, checkpoint.short());
     let mut record = build_host_record(FIRST_TURN, "fork", description, manifest.verdict, id);
-    record.evidence.add_incidents(incidents);
+    page.add_to(&mut record);
     record.stats.sent_bytes = encoded.len() as u64;
     let (key, sealed) = host.store.seal_turn(manifest.sandbox, &record);
     let mut commit = Commit {
@@ -458,13 +460,13 @@ async fn start_fork(
     host: &Host,
     fork: &Arc<Sandbox>,
     state: &mut TurnState,
-    (manifest, staged): (Manifest, Box<dyn Staged>),
+    (manifest, staged, book): (Manifest, Box<dyn Staged>, IncidentBook),
     report: &Reporter,
 ) -> Result<()> {
     state.turn = FIRST_TURN;
-    let running = host
-        .launcher
-        .start_staged(fork, state.epoch, &manifest, (staged, None), report);
+    let running =
+        host.launcher
+            .start_staged(fork, state.epoch, &manifest, (staged, None, book), report);
     let running = running.await?;
     finish_restore(host, fork, &running).await;
     state.running = Some(running);

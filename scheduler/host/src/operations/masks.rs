@@ -2,6 +2,7 @@
 //! has seen. The API and the relay of commands call this. See `docs/design/105-incidents.md`.
 
 use tidepool_proto::api::{Incident, Incidents, SandboxInfo};
+use tidepool_scheduler_core::incident_book::IncidentBook;
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
@@ -15,9 +16,8 @@ async fn load_mask(host: &Host, sandbox: &Sandbox) -> Result<Option<Incidents>> 
     let Some((turn, manifest)) = head.await?.newest else {
         return Ok(None);
     };
-    let mut mask = host.store.open_notes(&manifest)?.harm;
-    mask.add_to_mask(turn.list_untold().iter());
-    Ok(Some(mask))
+    let book = IncidentBook::restore(&host.store.open_notes(&manifest)?.mask, &turn);
+    Ok(Some(book.mask().clone()))
 }
 
 /// Gives the description of a sandbox its mask, if no instance has told that mask.
@@ -57,17 +57,12 @@ pub(crate) async fn add_to_mask(
         return Err(HostError::invalid("only a masked incident joins a mask"));
     }
     let mut state = sandbox.begin_turn().await;
-    let running = sandbox.running_here(&mut state)?;
-    if running.local.mask.find(seen.kind).is_none() {
-        let incident = Incident::new(seen.kind, true, &seen.message);
-        sandbox.note_told_incident(host, running, &incident);
-    }
+    let book = sandbox.running_here(&mut state)?.book.clone();
+    let incident = Incident::new(seen.kind, true, &seen.message);
+    sandbox.note_seen_incident(host, &mut state, &incident);
     let previous = state.previous.as_ref();
     let notes = previous.map(|(_, manifest)| host.store.open_notes(manifest));
-    if notes
-        .transpose()?
-        .is_none_or(|own| own.harm != state.read_mask())
-    {
+    if (notes.transpose()?).is_none_or(|own| book.lock().needs_checkpoint(&own.mask)) {
         take_checkpoint_of_files(host, sandbox, &mut state).await?;
     }
     let mask = state.read_mask();

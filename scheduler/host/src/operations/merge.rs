@@ -195,9 +195,8 @@ impl SandboxMerge {
         if !self.is_ready(&merged) {
             return Ok(self.describe(merged, None));
         }
-        for incident in self.host.store.open_notes(&self.theirs.1)?.harm {
-            sandbox.note_incident(&self.host, &mut state, incident);
-        }
+        let theirs = host.store.open_notes(&self.theirs.1)?.mask;
+        sandbox.merge_mask(host, &mut state, &theirs);
         let turn = self.commit(&mut state, key, started_ms).await?;
         Ok(self.describe(merged, Some(turn)))
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use tidepool_proto::{SandboxId, TurnNo};
 use tidepool_runtime::SandboxName;
+use tidepool_scheduler_core::incident_book::IncidentBook;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::task::JoinSet;
 
@@ -123,7 +124,7 @@ async fn remove_remains(host: &Host, sandbox: &Sandbox, state: &mut TurnState) {
 
 /// Takes over a sandbox if it runs here under the store's epoch. Returns whether it did so.
 async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnState) -> Result<bool> {
-    let Some(mut local) = sandbox.dir.load()? else {
+    let Some(local) = sandbox.dir.load()? else {
         return Ok(false);
     };
     if local.epoch != state.epoch {
@@ -137,10 +138,10 @@ async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnStat
         return Ok(false);
     }
     let newest = host.store.newest_turn(sandbox.id).await?;
-    newest.iter().for_each(|turn| local.untold.catch_up(turn));
-    if let Some((_, manifest)) = &state.previous {
-        local.inherit_mask(&host.store.open_notes(manifest)?.harm);
-    }
+    let Some(((_, manifest), turn)) = state.previous.as_ref().zip(newest.as_ref()) else {
+        return Ok(false);
+    };
+    let book = IncidentBook::adopt(&local.book, &host.store.open_notes(manifest)?.mask, turn);
     state.inherit_divergence(newest.as_ref());
     if let Some(rerun) = newest.as_ref().map(Rerun::of).transpose()?.flatten() {
         if rerun.epoch != local.epoch {
@@ -151,7 +152,7 @@ async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnStat
         state.unsaved = Some(state.turn);
     }
     let newest = state.previous.as_ref().map(|(_, manifest)| manifest);
-    let adoption = host.launcher.adopt_instance(sandbox, &local, newest);
+    let adoption = host.launcher.adopt_instance(sandbox, &local, book, newest);
     match adoption.await? {
         Adoption::Alive(running) => state.running = Some(running),
         Adoption::Dead => {

@@ -9,6 +9,7 @@ use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::{TurnRecord, Verdict};
 use tidepool_proto::{CheckpointId, TreeId, TurnNo};
 use tidepool_scheduler_core::engine::Urgency;
+use tidepool_scheduler_core::incident_book::IncidentBook;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tidepool_store_client::Commit;
 
@@ -93,10 +94,13 @@ async fn commit_remains(
         lost_turn: newest.rerun().map(|_| newest.turn),
     };
 
-    let plan = host.plan_restore(&sandbox.record, broken, true)?;
+    let mut plan = host.plan_restore(&sandbox.record, broken, true)?;
     let (claims, needs) = (&host.claims, &sandbox.record.needs);
     let assignment = claims.claim_sandbox(id, needs, "salvaged here").await?;
     sandbox.note(LifeEvent::Claimed { assignment });
+    let mut book = IncidentBook::restore(&plan.notes.mask, &newest);
+    let page = book.write_page(newest.turn.next(), None);
+    plan.notes.mask = page.save_mask();
     let manifest = Manifest {
         epoch: store
             .client
@@ -112,7 +116,8 @@ async fn commit_remains(
         ..plan.manifest
     };
     let encoded = manifest.encode();
-    let record = build_record(manifest.turn, Manifest::id_of(&encoded), &salvaged);
+    let mut record = build_record(manifest.turn, Manifest::id_of(&encoded), &salvaged);
+    page.add_to(&mut record);
     let (key, sealed) = store.seal_turn(id, &record);
     let commit = Commit {
         sandbox: id,

@@ -1,12 +1,11 @@
 //! Finds the freezes and shortages that have hit a running sandbox. Each turn collects them before
 //! its capture. See `docs/design/105-incidents.md`.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use tidepool_basics::tasks;
-use tidepool_proto::api::{Incident, Incidents, SandboxState};
+use tidepool_proto::api::SandboxState;
 use tidepool_proto::mask::{Disturbance, LONG_FREEZE};
 use tidepool_runtime::SandboxError;
 
@@ -20,39 +19,18 @@ use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Sandbox {
-    /// Takes an incident from a task that must not wait for a turn. The turn that ends next has it.
-    pub(crate) fn report_incident(self: &Arc<Self>, host: &Arc<HostContext>, new: Incident) {
-        let is_known = |mask: &_| Incidents::find(mask, new.kind).is_some();
-        if self.public.lock().mask.as_ref().is_some_and(is_known) {
-            return;
-        }
-        self.reported.lock().add(new);
-        let (host, sandbox) = (host.clone(), self.clone());
-        tasks::spawn(async move {
-            sandbox.note_reported(&host, &mut *sandbox.lock_turn_state().await);
-        });
-    }
-
-    fn note_reported(&self, host: &HostContext, state: &mut TurnState) {
-        let reported = std::mem::take(&mut *self.reported.lock());
-        for incident in reported {
-            self.note_incident(host, state, incident);
-        }
-    }
-
     /// Notes the shortages that have hit the sandbox. It asks nobody inside.
     async fn collect_shortages(&self, host: &HostContext, state: &mut TurnState) {
-        if let Some(running) = &state.running
+        if let Some(running) = &mut state.running
             && host.disks.space.is_squeezing()
         {
             let instance = running.instance.clone();
             let is_full = tasks::spawn_blocking(move || instance.has_met_full_disk(true));
-            let full = Disturbance::FullDisk.judge();
-            if is_full.await.unwrap_or(false) && state.read_mask().find(full.kind).is_none() {
-                self.reported.lock().add(full);
+            if is_full.await.unwrap_or(false) {
+                self.note_lasting_incident(host, Disturbance::FullDisk.judge());
+                self.save_book(running, state.turn);
             }
         }
-        self.note_reported(host, state);
     }
 
     /// Notes the shortages, the cut calls and the long freezes that have hit the sandbox.

@@ -1,47 +1,61 @@
-//! The mask of an instance, the incidents that it has yet to tell in a result, and their events.
-//! Turns, restores and forks call this. See `docs/design/105-incidents.md`.
+//! Drives the [`IncidentBook`] of an instance: takes the incidents of all sources, logs their
+//! events, and saves the book for the next daemon. See `docs/design/118-book-of-incidents.md`.
 
-use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tidepool_basics::tasks;
 use tidepool_e2b::read_metadata_labels;
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::{Incident, Incidents};
 use tidepool_proto::labels::Labels;
 use tidepool_proto::turn::TurnRecord;
+use tidepool_scheduler_core::incident_book::{CommandEnd, IncidentBook, Page, SavedMask};
 
 use crate::context::HostContext;
 use crate::events::NewEvent;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 
-/// The incidents that no result has told yet. Each turn's record repeats them until then.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Untold {
-    pub(crate) incidents: Incidents,
-    /// The newest turn when the last of them came.
-    pub(crate) after: TurnNo,
-}
-
-impl Untold {
-    /// Takes the list of the newest turn, unless incidents have come since that turn.
-    pub(crate) fn catch_up(&mut self, newest: &TurnRecord) {
-        if newest.turn > self.after {
-            self.incidents = newest.list_untold();
-        }
-    }
-}
+/// The book has its own lock, so that neither a source nor a reader waits for a turn.
+pub(crate) type SharedBook = Arc<Mutex<IncidentBook>>;
 
 impl TurnState {
     pub(crate) fn read_mask(&self) -> Incidents {
         let running = self.running.as_ref();
-        running.map_or_else(Incidents::default, |r| r.local.mask.clone())
+        running.map_or_else(Incidents::default, |r| r.book.lock().mask().clone())
     }
 
-    pub(crate) fn list_untold(&self) -> Incidents {
+    pub(crate) fn list_unreported(&self) -> Incidents {
         let running = self.running.as_ref();
-        running.map_or_else(Incidents::default, |r| r.local.untold.incidents.clone())
+        running.map_or_else(Incidents::default, |r| r.book.lock().list_unreported())
+    }
+
+    /// Adds the book's page to a turn without a capture. `end` is that of its command, if any.
+    pub(crate) fn add_page(
+        &self,
+        record: &mut TurnRecord,
+        end: Option<&CommandEnd>,
+    ) -> Option<Page> {
+        let book = &self.running.as_ref()?.book;
+        let page = book.lock().write_page(record.turn, end);
+        page.add_to(record);
+        Some(page)
     }
 }
 
 impl Sandbox {
+    /// Shares the book of an instance that is starting, whose services may report at once.
+    pub(crate) fn share_book(&self, book: IncidentBook) -> SharedBook {
+        let book = Arc::new(Mutex::new(book));
+        self.public.lock().book = Some(book.clone());
+        book
+    }
+
+    /// Returns the book of the instance that runs or starts here, without waiting for a turn.
+    pub(crate) fn find_book(&self) -> Option<SharedBook> {
+        self.public.lock().book.clone()
+    }
+
     /// Logs an incident, and keeps it for the mask, the next result and all commands under way.
     pub(crate) fn note_incident(&self, host: &HostContext, state: &mut TurnState, new: Incident) {
         match &mut state.running {
@@ -58,25 +72,80 @@ impl Sandbox {
         newest: TurnNo,
         new: Incident,
     ) {
-        running.jobs.note_incident(&new);
-        running.local.untold.incidents.add(new.clone());
-        running.local.untold.after = newest;
-        self.note_told_incident(host, running, &new);
+        host.events.note(self.describe_incident(&new));
+        running.book.lock().note(new);
+        self.save_book(running, newest);
     }
 
-    /// Logs an incident and keeps it for the mask, but for no result.
-    pub(crate) fn note_told_incident(
+    /// Takes an incident from a task that must not wait for a turn. The turn that ends next has it.
+    pub(crate) fn report_incident(self: &Arc<Self>, host: &Arc<HostContext>, new: Incident) {
+        self.note_lasting_incident(host, new);
+        let sandbox = self.clone();
+        tasks::spawn(async move {
+            let state = &mut *sandbox.lock_turn_state().await;
+            if let Some(running) = &mut state.running {
+                sandbox.save_book(running, state.turn);
+            }
+        });
+    }
+
+    /// Notes an incident that its source repeats while the cause lasts. One event stands for all
+    /// repetitions up to the next result. The caller saves the book.
+    pub(super) fn note_lasting_incident(&self, host: &HostContext, new: Incident) {
+        let event = self.describe_incident(&new);
+        if self.find_book().is_none_or(|book| book.lock().note(new)) {
+            host.events.note(event);
+        }
+    }
+
+    /// Logs an incident that a client has seen, and keeps it for the mask, but for no result.
+    pub(crate) fn note_seen_incident(
         &self,
         host: &HostContext,
-        running: &mut RunningSandbox,
-        new: &Incident,
+        state: &mut TurnState,
+        seen: &Incident,
     ) {
-        host.events.note(self.describe_incident(new));
-        running.local.mask.add_to_mask([new]);
-        self.public.lock().mask = Some(running.local.mask.clone());
-        // The next daemon needs the incident if no turn comes before this daemon ends.
-        if let Err(error) = self.dir.save(&running.local) {
+        if let Some(running) = &mut state.running
+            && running.book.lock().note_seen(seen)
+        {
+            host.events.note(self.describe_incident(seen));
+            self.save_book(running, state.turn);
+        }
+    }
+
+    /// Takes over the mask of a checkpoint whose files were merged into this sandbox.
+    pub(crate) fn merge_mask(&self, host: &HostContext, state: &mut TurnState, theirs: &SavedMask) {
+        if let Some(running) = &mut state.running {
+            let merged = running.book.lock().merge(theirs);
+            self.log_incidents(host, &merged);
+            self.save_book(running, state.turn);
+        }
+    }
+
+    /// Notes that the store has confirmed `turn` with this page.
+    pub(crate) fn note_committed_page(
+        &self,
+        running: &mut RunningSandbox,
+        turn: TurnNo,
+        page: &Page,
+    ) {
+        running.book.lock().note_commit(page);
+        if running.local.book.outlasts(turn) {
+            self.save_book(running, turn);
+        }
+    }
+
+    /// The next daemon needs the book if no turn comes before this daemon ends.
+    pub(super) fn save_book(&self, running: &mut RunningSandbox, newest: TurnNo) {
+        let has_changed = (running.book.lock()).save_over(&mut running.local.book, newest);
+        if has_changed && let Err(error) = self.dir.save(&running.local) {
             tracing::warn!(sandbox = %self.record.name, %error, "cannot note an incident");
+        }
+    }
+
+    pub(crate) fn log_incidents(&self, host: &HostContext, incidents: &Incidents) {
+        for incident in incidents.iter() {
+            host.events.note(self.describe_incident(incident));
         }
     }
 

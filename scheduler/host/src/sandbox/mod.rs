@@ -66,6 +66,7 @@ use crate::sandbox::copy::JoinedEpochs;
 use crate::sandbox::deaths::DeathWatch;
 use crate::sandbox::file_job::FileTools;
 use crate::sandbox::ignore_rules::list_ignore_rules;
+use crate::sandbox::incidents::SharedBook;
 use crate::sandbox::limits::read_limits;
 use crate::sandbox::log_keeper::{LogKeeper, SandboxLog};
 use crate::sandbox::notices::Notices;
@@ -97,8 +98,6 @@ pub struct Sandbox {
     pub(crate) settings: Settings,
     pub(crate) notices: Mutex<Notices>,
     pub(crate) joined_epochs: JoinedEpochs,
-    /// The incidents that wait for the lock of `turn_state`.
-    pub(crate) reported: Mutex<Incidents>,
     /// The ignore rules as given, and parsed.
     ignore: Vec<String>,
     rules: IgnoreRules,
@@ -139,8 +138,7 @@ struct Public {
     /// The limits of the instance that runs here.
     limits: Option<SandboxLimits>,
     lacks_user_namespace: bool,
-    /// The mask of the instance that runs here.
-    mask: Option<Incidents>,
+    book: Option<SharedBook>,
 }
 
 /// The state that the end of a turn changes.
@@ -195,6 +193,7 @@ pub struct RunningSandbox {
     pub(crate) instance: Arc<dyn Instance>,
     pub(crate) init: InitClient,
     pub(crate) jobs: OpenJobs,
+    pub(crate) book: SharedBook,
     /// Init has been frozen since this daemon has it, so `jobs` are those of the checkpoint.
     pub(crate) are_jobs_unlisted: bool,
     /// None for a sandbox without an agent and without model servers.
@@ -285,7 +284,6 @@ impl Sandbox {
             settings: Settings::new(&record),
             notices: Mutex::default(),
             joined_epochs: JoinedEpochs::default(),
-            reported: Mutex::default(),
             ignore,
             rules,
             public: Mutex::new(Public {
@@ -302,7 +300,7 @@ impl Sandbox {
                 oom_kills: 0,
                 limits: None,
                 lacks_user_namespace: false,
-                mask: None,
+                book: None,
             }),
             id,
             record,
@@ -369,7 +367,7 @@ impl Sandbox {
             programs_at_risk: (notices.random_risk.into_iter())
                 .chain(notices.programs_at_risk)
                 .reduce(|first, others| format!("{first}; {others}")),
-            mask: p.mask,
+            mask: (p.book.filter(|_| p.instance.is_some())).map(|book| book.lock().mask().clone()),
             owner: self.settings.owner(),
             durability: self.record.durability,
             skip_untouched_servers: self.record.skip_untouched_servers,
@@ -432,14 +430,14 @@ impl Sandbox {
         p.models = proxy.map(|own| (own.interceptor.clone(), own.calls.clone()));
         p.egress = running.and_then(|r| Some(r.egress.as_ref()?.proxy.clone()));
         p.limits = running.map(|r| read_limits(&r.local.spec));
-        p.mask = running.map(|r| r.local.mask.clone());
+        p.book = running.map(|r| r.book.clone());
         p.oom_kills = running.map_or(0, |r| r.local.oom_kills);
         p.lacks_user_namespace = running.is_some_and(|r| r.local.lacks_user_namespace);
     }
 
     /// Returns whether it runs here with a mask.
     pub(crate) fn is_masked_here(&self) -> bool {
-        (self.public.lock().mask.as_ref()).is_some_and(|mask| !mask.is_empty())
+        (self.find_book()).is_some_and(|book| !book.lock().mask().is_empty())
     }
 
     /// Returns the egress proxy of a filtered sandbox that runs here.

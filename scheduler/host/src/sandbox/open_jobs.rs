@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tidepool_proto::api::{Incident, Incidents};
 use tidepool_scheduler_core::capture_policy::ProcessChanges;
+use tidepool_scheduler_core::incident_book::Bookmark;
 use tokio_util::sync::DropGuard;
 
 /// The most keys that fit into a manifest.
@@ -30,10 +30,10 @@ struct OpenJob {
     troubles: JobTroubles,
 }
 
-/// The incidents and freezes of a job, since this host has known the job.
+/// A job's start in the book of incidents, and its freezes since this host has known the job.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct JobTroubles {
-    pub(crate) incidents: Incidents,
+    pub(crate) began: Bookmark,
     /// The sum of the freezes for a move or for lack of memory, if there was one.
     pub(crate) frozen_ms: Option<u64>,
 }
@@ -67,9 +67,8 @@ impl OpenJobs {
         }
     }
 
-    pub(crate) fn remove(&mut self, key: &str) -> JobTroubles {
-        let job = self.by_key.remove(key);
-        job.map(|job| job.troubles).unwrap_or_default()
+    pub(crate) fn remove(&mut self, key: &str) -> Option<JobTroubles> {
+        self.by_key.remove(key).map(|job| job.troubles)
     }
 
     /// Opens a job again whose turn could not be committed.
@@ -77,10 +76,10 @@ impl OpenJobs {
         self.by_key.entry(key).or_default().troubles = troubles;
     }
 
-    /// Lets the results of all open jobs tell of an incident.
-    pub(crate) fn note_incident(&mut self, incident: &Incident) {
-        for job in self.by_key.values_mut() {
-            job.troubles.incidents.add(incident.clone());
+    /// Notes where a job has begun in the book. Without this, all incidents count for the job.
+    pub(crate) fn set_start(&mut self, key: &str, began: Bookmark) {
+        if let Some(job) = self.by_key.get_mut(key) {
+            job.troubles.began = began;
         }
     }
 

@@ -9,17 +9,17 @@ use serde_json::Value;
 use tidepool_egress::Authority;
 use tidepool_proto::api::egress::EgressPolicy;
 use tidepool_proto::api::volumes::{AttachedVolume, VolumeAccess};
-use tidepool_proto::api::{Incidents, Lifetime, MainCommand, ResultDurability};
+use tidepool_proto::api::{Lifetime, MainCommand, ResultDurability};
 use tidepool_proto::labels::Labels;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::needs::is_of_later_release;
 use tidepool_proto::{CheckpointId, DomainId, Epoch, SandboxId, TreeId, TurnNo};
 use tidepool_runtime::{SandboxName, SandboxSpec};
+use tidepool_scheduler_core::incident_book::SavedBook;
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{Context, HostError, Result};
-use crate::sandbox::incidents::Untold;
 use crate::sandbox::origin::Origin;
 use crate::sandbox::unknown_fields::UnknownFields;
 use crate::state::synced_file::write_synced;
@@ -288,18 +288,9 @@ pub struct LocalRecord {
     /// An instance that starts beside its predecessor takes the other of two names.
     #[serde(default)]
     pub has_second_name: bool,
-    #[serde(default)]
-    pub untold: Untold,
-    /// The incidents that mask its state. The next turn takes a checkpoint that has them.
-    #[serde(default)]
-    pub mask: Incidents,
-}
-
-impl LocalRecord {
-    /// Adds the mask of the newest checkpoint, and that of the incidents since.
-    pub(crate) fn inherit_mask(&mut self, of_checkpoint: &Incidents) {
-        (self.mask).add_to_mask(of_checkpoint.iter().chain(self.untold.incidents.iter()));
-    }
+    /// The fields `untold` and `mask`.
+    #[serde(flatten)]
+    pub book: SavedBook,
 }
 
 impl SandboxDir {

@@ -6,9 +6,9 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tidepool_egress::{KnownNames, LedgerMark};
-use tidepool_proto::api::Incidents;
 use tidepool_proto::manifest::Manifest;
 use tidepool_runtime::SandboxSpec;
+use tidepool_scheduler_core::incident_book::SavedMask;
 
 use crate::error::{HostError, Result};
 use crate::store::records::is_unsealed;
@@ -28,8 +28,8 @@ pub(crate) struct CheckpointNotes {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) drops_memory: bool,
     /// The mask of the state. Release 0.6 left out the incidents that a result had told.
-    #[serde(skip_serializing_if = "Incidents::is_empty")]
-    pub(crate) harm: Incidents,
+    #[serde(rename = "harm", skip_serializing_if = "SavedMask::is_empty")]
+    pub(crate) mask: SavedMask,
     /// The far end of one of the processes' connections to the outside, other than to a model.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) connection: Option<String>,

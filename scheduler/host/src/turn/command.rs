@@ -2,10 +2,10 @@
 //! Callers pass it to `Turns::end_turn`.
 
 use tidepool_proto::GcRound;
-use tidepool_proto::api::Incidents;
 use tidepool_proto::turn::ExitStatus;
 use tidepool_runtime::ExitStatus as JobStatus;
 use tidepool_scheduler_core::engine::Urgency;
+use tidepool_scheduler_core::incident_book::CommandEnd;
 
 use crate::clock::now_ms;
 use crate::engine::Priority;
@@ -28,10 +28,8 @@ pub(crate) struct FinishedCommand {
     pub(crate) started_ms: u64,
     /// None for a checkpoint without a command.
     pub(crate) output: Option<CommandOutput>,
-    /// The incidents that only this command has met.
-    pub(crate) incidents: Incidents,
-    /// A caller reads the incidents in its result, so that no later result has to repeat them.
-    pub(crate) tells_incidents: bool,
+    /// Tells the book of incidents about the command. None for a checkpoint without a command.
+    pub(crate) end: Option<CommandEnd>,
     /// The digest of a written file or archive.
     pub(crate) content: Option<String>,
     pub(crate) priority: Priority,
@@ -63,8 +61,7 @@ impl FinishedCommand {
             command,
             started_ms: now_ms(),
             output: None,
-            incidents: Incidents::default(),
-            tells_incidents: false,
+            end: None,
             content: None,
             priority: Priority::new(Urgency::Waiting),
             is_files_only: false,

@@ -62,7 +62,7 @@ impl Turns<'_> {
 
     async fn commit_result(
         self,
-        state: &TurnState,
+        state: &mut TurnState,
         command: FinishedCommand,
         rerun: Vec<u8>,
     ) -> Result<TurnInfo> {
@@ -89,7 +89,7 @@ impl Turns<'_> {
         record.started_ms = command.started_ms;
         record.evidence.reasons = vec!["its checkpoint is the next turn".into()];
         order.add_to(&mut record.evidence);
-        record.evidence.add_mask(&state.read_mask());
+        let page = state.add_page(&mut record, command.end.as_ref());
         record.stats.sent_bytes = uploaded.sent.bytes;
         record.stats.sent_chunks = uploaded.sent.chunks;
         record.stats.exposed_us = since.elapsed().as_micros() as u64;
@@ -107,6 +107,9 @@ impl Turns<'_> {
             base: Some(*base),
         };
         commit_turn(self.host, &self.sandbox.record, commit, &uploaded.names).await?;
+        if let Some((running, page)) = state.running.as_mut().zip(page) {
+            self.sandbox.note_committed_page(running, turn, &page);
+        }
         Ok(StoredTurn { record, bytes }.info())
     }
 

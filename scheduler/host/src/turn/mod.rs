@@ -191,7 +191,9 @@ impl Turns<'_> {
         capture.happened.splice(..0, oom_kills);
 
         let connection = find_connection(running, &capture).await;
+        let page = (running.book.lock()).write_page(number, command.end.as_ref());
         let turn = NewTurn {
+            page: &page,
             sandbox: self.sandbox,
             running,
             epoch: state.epoch,
@@ -217,9 +219,7 @@ impl Turns<'_> {
         if let Some(proxy) = &running.proxy {
             proxy.journal.set_unseen_from(unseen_from);
         }
-        if command.tells_incidents {
-            running.local.untold = Default::default();
-        }
+        self.sandbox.note_committed_page(running, number, &page);
         (state.turn, state.unsaved) = (number, None);
         if committed.info.status.is_some() {
             state.untold_divergence = None;

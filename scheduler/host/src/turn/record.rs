@@ -9,6 +9,7 @@ use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::{Conversation, Evidence, ExecResult, TurnRecord, TurnStats, Verdict};
 use tidepool_proto::turn_notes::TurnNote;
 use tidepool_proto::{CheckpointId, Epoch, TurnNo};
+use tidepool_scheduler_core::incident_book::Page;
 
 use crate::backend::capturer::{Capture, MAX_CHANGES};
 use crate::clock::now_ms;
@@ -55,6 +56,7 @@ pub(crate) struct NewTurn<'a> {
     /// See [`crate::sandbox::TurnState::untold_divergence`].
     pub(crate) divergence: Option<&'a str>,
     pub(crate) capture: &'a Capture,
+    pub(crate) page: &'a Page,
 }
 
 /// A manifest with its name.
@@ -111,8 +113,8 @@ impl NewTurn<'_> {
             lacks_processes: capture.lacks_processes.is_some(),
         };
         let ignorable = captured.and_then(|files| files.ignorable.as_ref());
-        let mask = &self.running.local.mask;
-        let has_new_notes = notes.is_some_and(|own| own.ledger != self.ledger || own.harm != *mask);
+        let has_new_notes = notes
+            .is_some_and(|own| own.ledger != self.ledger || self.page.needs_checkpoint(&own.mask));
         Ok(compare_states(before, now, ignorable, has_new_notes))
     }
 
@@ -191,7 +193,7 @@ impl NewTurn<'_> {
             beside_tree: capture.beside_tree.clone(),
             lacks_processes: (capture.lacks_processes.as_ref()).map(|why| shorten(why, MAX_REASON)),
             drops_memory: command.drops_memory,
-            harm: self.running.local.mask.clone(),
+            mask: self.page.save_mask(),
             connection: self.find_saved_connection(host),
             calls: self.list_saved_calls(host),
             open_jobs: self.running.jobs.list_unresumable(),
@@ -248,7 +250,7 @@ impl NewTurn<'_> {
             evidence.add_egress(&ledger.notes.list_untold());
         }
         self.add_notes(command, &mut evidence);
-        Ok(TurnRecord {
+        let mut record = TurnRecord {
             turn: self.number,
             key: command.key.clone(),
             command: command.command.clone(),
@@ -263,20 +265,14 @@ impl NewTurn<'_> {
                 unseen_from: self.unseen_from,
                 answer: None,
             },
-        })
+        };
+        self.page.add_to(&mut record);
+        Ok(record)
     }
 
     fn add_notes(&self, command: &FinishedCommand, evidence: &mut Evidence) {
-        let untold = &self.running.local.untold.incidents;
-        let mut incidents = untold.clone();
-        incidents.extend(command.incidents.clone());
-        evidence.add_incidents(&incidents);
-        evidence.add_mask(&self.running.local.mask);
         if let Some(output) = &command.output {
             output.order.add_to(evidence);
-        }
-        if command.output.is_some() && !command.tells_incidents && !untold.is_empty() {
-            evidence.add_note(&TurnNote::Untold);
         }
         if command.is_last {
             evidence.add_note(&TurnNote::LastOfInstance);

@@ -13,6 +13,7 @@ use tidepool_proto::api::{
 use tidepool_proto::mask::Disturbance;
 use tidepool_proto::turn::{ExitStatus, MAX_RERUN};
 use tidepool_runtime::SandboxError;
+use tidepool_scheduler_core::incident_book::CommandEnd;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::clock::now_ms;
@@ -117,16 +118,26 @@ impl EndedCommand {
         }
         let newest = state.turn;
         let running = sandbox.running_here(state)?;
-        let mut troubles = running.jobs.remove(key);
+        // A command without a program has no job.
+        let troubles = running.jobs.remove(key).unwrap_or_else(|| JobTroubles {
+            began: running.book.lock().place_bookmark(),
+            ..JobTroubles::default()
+        });
         let has_succeeded = output.status == ExitStatus::Code(0);
         let ledger = (running.ledger()).inspect(|ledger| ledger.end_command(key, has_succeeded));
+        let mut end = CommandEnd {
+            began: troubles.began,
+            ..CommandEnd::default()
+        };
         for incident in self.list_own_incidents(&troubles, &output).await {
             if incident.masked {
-                sandbox.note_incident_of(host, running, newest, incident.clone());
+                sandbox.note_incident_of(host, running, newest, incident);
+            } else {
+                end.own.add(incident);
             }
-            troubles.incidents.add(incident);
         }
-        let incidents = troubles.incidents.clone();
+        end.is_read = self.has_reader();
+        let incidents = running.book.lock().list_for_result(&end);
         let freeze = incidents.find(IncidentKind::HostFreeze).cloned();
         let freeze = freeze.filter(|own| !own.masked);
         let code = output.status.shell_code();
@@ -135,8 +146,7 @@ impl EndedCommand {
             .filter(|_| incidents.is_empty());
         let command = FinishedCommand {
             started_ms: self.started_ms,
-            incidents,
-            tells_incidents: self.has_reader(),
+            end: Some(end),
             output: Some(output),
             ..FinishedCommand::of_command(key.clone(), self.description.clone())
         };
@@ -232,7 +242,6 @@ impl EndedCommand {
             && is_repeatable(&self.request)
             && !output.truncated()
             && state.untold_divergence.is_none()
-            && running.local.untold.incidents.is_empty()
             && !is_harmed_by_shortage(&self.host, running);
         let rerun = may_defer.then(|| Rerun {
             request: self.request.clone(),

@@ -269,6 +269,7 @@ impl Exec {
         self.update_command(|command| command.has_new_job = is_new);
         let variables = Vec::from_iter(running.egress.iter().flat_map(|e| e.list_variables()));
         let resume_key = self.derive_resume_key();
+        let began = running.book.lock().place_bookmark();
         let started = match self.request.resume.as_ref().zip(resume_key.as_ref()) {
             Some((script, key)) if host.store.find_turn(sandbox.id, key).await?.is_some() => {
                 self.resume_job(&copy.init, script, &variables).await
@@ -278,6 +279,9 @@ impl Exec {
         let job = match started {
             Ok(job) => {
                 running.jobs.insert(key.clone(), resume_key);
+                if is_new && job.new {
+                    running.jobs.set_start(key, began);
+                }
                 running.jobs.set_service(key, self.request.service.clone());
                 StartedJob::Runs(job)
             }

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use tidepool_proto::TurnNo;
 use tidepool_proto::api::{Incident, Incidents};
 use tidepool_proto::mask::Disturbance;
 use tidepool_proto::turn::TurnRecord;
 use tidepool_proto::turn_notes::TurnNote;
+use tidepool_scheduler_core::incident_book::IncidentBook;
 
 use super::{Restore, Target};
 use crate::clock::now_ms;
@@ -27,7 +29,32 @@ pub(crate) enum Occasion {
 }
 
 impl Restore<'_> {
-    /// Gives the new instance the incidents of this restore, and those that are still untold.
+    /// Opens the book of the next instance. A daemon that adopts the instance before
+    /// [`Self::note_incidents`] must find the masking incidents that are certain already.
+    pub(super) fn open_book(
+        &self,
+        target: &Target,
+        newest: Option<&TurnRecord>,
+        record: &SandboxRecord,
+    ) -> IncidentBook {
+        let notes = &target.plan.notes;
+        let mut book = match newest {
+            Some(newest) if target.is_newest => IncidentBook::restore(&notes.mask, newest),
+            _ => IncidentBook::branch(&notes.mask, newest.map_or(TurnNo(0), |own| own.turn)),
+        };
+        let mut certain = Vec::new();
+        if let Occasion::Setback(incident) = &self.occasion {
+            certain.push(incident.clone());
+        }
+        if self.moves_processes_unasked(target, record) {
+            certain.extend(list_side_effects(None, notes));
+        }
+        certain.extend(self.list_losses(target));
+        book.note_all(certain.into_iter().filter(|own| own.masked).collect());
+        book
+    }
+
+    /// Logs and notes the incidents of this restore, once the new instance runs.
     pub(super) async fn note_incidents(
         &self,
         state: &mut TurnState,
@@ -45,12 +72,6 @@ impl Restore<'_> {
         let planned_end = newest.filter(|turn| turn.evidence.has_note(&TurnNote::LastOfInstance));
         let mut new = Incidents::default();
         if target.is_newest {
-            let untold = newest.map(TurnRecord::list_untold).unwrap_or_default();
-            untold
-                .iter()
-                .for_each(|own| running.jobs.note_incident(own));
-            running.local.untold.incidents = untold;
-            running.local.inherit_mask(&notes.harm);
             if let Some(last) = planned_end.filter(|_| !running.local.paused) {
                 let stopped = Duration::from_millis(now_ms().saturating_sub(last.started_ms));
                 // A sleep, and a stop that its user ends, count as a pause.
@@ -63,7 +84,7 @@ impl Restore<'_> {
                 );
             }
         } else {
-            new.extend(notes.harm.clone());
+            new.extend(running.book.lock().list_unreported());
         }
         match &self.occasion {
             Occasion::Setback(incident) => new.add(incident.clone()),
@@ -73,18 +94,25 @@ impl Restore<'_> {
             }
             _ => {}
         }
-        let is_unasked = match is_asleep && target.is_newest {
-            true => record.is_sleep_unasked,
-            false => self.is_unattended(),
-        };
-        if is_unasked && target.plan.manifest.processes.is_some() {
-            new.extend(list_side_effects(running, notes));
+        if self.moves_processes_unasked(target, record) {
+            new.extend(list_side_effects(
+                running.start_time_users.as_deref(),
+                notes,
+            ));
         }
         new.extend(self.list_losses(target));
         new.extend(target.clock_jump.clone());
         for incident in new {
             self.sandbox.note_incident(self.host, state, incident);
         }
+    }
+
+    fn moves_processes_unasked(&self, target: &Target, record: &SandboxRecord) -> bool {
+        let is_unasked = match record.asleep_since_ms {
+            Some(_) if target.is_newest => record.is_sleep_unasked,
+            _ => self.is_unattended(),
+        };
+        is_unasked && target.plan.manifest.processes.is_some()
     }
 
     /// Lists the processes and the turns that stay behind against the user's wish.
@@ -120,10 +148,9 @@ async fn count_stop(
 }
 
 /// Lists the changes that no restore of these processes can avoid.
-fn list_side_effects(running: &RunningSandbox, notes: &CheckpointNotes) -> Vec<Incident> {
+fn list_side_effects(start_time_users: Option<&str>, notes: &CheckpointNotes) -> Vec<Incident> {
     let cut = (notes.connection.as_deref()).map(|to| Disturbance::CutConnection { to });
-    let users = running.start_time_users.as_deref();
-    let moved = users.map(|programs| Disturbance::NewStartTimes { programs });
+    let moved = start_time_users.map(|programs| Disturbance::NewStartTimes { programs });
     Vec::from_iter(cut.into_iter().chain(moved).map(Disturbance::judge))
 }
 

@@ -6,6 +6,7 @@ use tidepool_proto::turn::{ExecResult, ExitStatus, Output, TurnRecord, Verdict};
 use tidepool_proto::turn_notes::TurnNote;
 use tidepool_proto::{Epoch, TurnNo};
 use tidepool_runtime::Network;
+use tidepool_scheduler_core::incident_book::CommandEnd;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use super::incidents::describe_lost_processes;
@@ -78,7 +79,7 @@ impl Restore<'_> {
             tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot pause again");
         }
         let processes = target.plan.manifest.processes.as_ref();
-        let incidents = state.list_untold();
+        let incidents = state.list_unreported();
         Ok(RestoreInfo {
             masked: incidents.is_masked(),
             incidents,
@@ -135,11 +136,12 @@ impl Restore<'_> {
         if !target.is_newest {
             sandbox.sent_calls.dismiss();
         }
+        let book = self.open_book(target, newest_turn, &record);
         let running = host.launcher.start_staged(
             sandbox,
             state.epoch,
             &target.plan.manifest,
-            (staged, target.paused_ms.filter(|_| !must_run)),
+            (staged, target.paused_ms.filter(|_| !must_run), book),
             &self.report,
         );
         state.running = Some(running.await?);
@@ -244,7 +246,7 @@ impl Restore<'_> {
         };
         let command = format!("{RESTORED}{})", checkpoint.short());
         let mut record = build_host_record(turn, &key, command, Verdict::Clean, checkpoint);
-        record.evidence.add_incidents(&state.list_untold());
+        state.add_page(&mut record, None);
         if target.is_newest {
             let newest = match known.filter(|known| known.turn == state.turn) {
                 Some(known) => Some(known.clone()),
@@ -271,14 +273,6 @@ impl Restore<'_> {
             let (turn, command) = (TurnNo(state.turn.0 + 1), "(lost command)".into());
             let mut record =
                 build_host_record(turn, key, command, Verdict::Clean, target.checkpoint);
-            let mut incidents = state.list_untold();
-            if !incidents.is_empty() {
-                record.evidence.add_note(&TurnNote::Untold);
-            }
-            // Also after a user's restore of the files alone: the command did not cause its end.
-            incidents.extend(describe_lost_processes(&target.plan.notes));
-            record.evidence.add_incidents(&incidents);
-            record.evidence.add_mask(&state.read_mask());
             record.result = Some(ExecResult {
                 status: ExitStatus::Signal(libc::SIGKILL as u8),
                 stdout: Output::Inline(Vec::new()),
@@ -287,6 +281,12 @@ impl Restore<'_> {
                 request: None,
                 rerun: None,
             });
+            // Also after a user's restore of the files alone: the command did not cause its end.
+            let end = CommandEnd {
+                own: Incidents::from_iter(describe_lost_processes(&target.plan.notes)),
+                ..CommandEnd::default()
+            };
+            state.add_page(&mut record, Some(&end));
             self.sandbox
                 .turns(self.host)
                 .commit_record(state, &record)

@@ -131,6 +131,27 @@ fn read_waits_for_the_next_daemon_and_a_sandbox_is_restored_after_the_end_of_bot
 }
 
 #[test]
+fn fork_and_rolled_back_sandbox_are_restored_after_the_end_of_their_image() {
+    let fleet = start_stock_host();
+    let stock = fleet.host(1);
+    create(stock, "a", "one");
+    stock.cli(["fork", "a", "f", "--host", "host-1"]).json();
+    run(stock, "touch /undone");
+    stock.cli(["rollback", "a", "--to", "@1"]).json();
+    let show = |name: &str| stock.cli(["sandbox", "show", name]).json();
+    let epochs = ["a", "f"].map(|name| (name, show(name)["epoch"].clone()));
+    let servers = list_image_servers(stock).join(" ");
+    run_command("sh", &["-c", "kill -STOP $0; kill -KILL $0", &servers]);
+    for (name, epoch) in epochs {
+        wait_until("the sandbox is restored", || {
+            let shown = show(name);
+            shown["epoch"] != epoch && shown["state"] == "running"
+        });
+        stock.exec(name, CHECK);
+    }
+}
+
+#[test]
 fn sandbox_that_is_frozen_within_a_read_goes_on_when_the_store_is_back() {
     let fleet = start_stock_host();
     let (store, stock) = (fleet.host(0).daemon_pid().to_string(), fleet.host(1));

@@ -71,6 +71,7 @@ impl<'a> Starter<'a> {
             }
             None => self.start_inits(&starters, report).await?,
         };
+        files.watch_images()?;
         if staged.is_new {
             for starter in &starters {
                 starter.write_first_files().await?;

@@ -9,7 +9,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use tidepool_proto::ErrorReason;
@@ -37,7 +37,7 @@ pub(crate) enum DiskFailure {
 pub(crate) struct DiskMonitor {
     pub(crate) served: Option<ServedDisk>,
     /// The servers of the images below the disk. `None` stands for one that has ended.
-    images: Vec<Option<ServedDisk>>,
+    images: Mutex<Arc<[Option<ServedDisk>]>>,
     device: PathBuf,
     /// They do not keep the disk mounted. Reading them fails once it is gone.
     counters: Vec<File>,
@@ -55,7 +55,7 @@ impl DiskMonitor {
             let counters = COUNTERS.map(|name| File::open(locate_settings(&device).join(name)));
             Ok(Self {
                 served: ServedDisk::open(dir)?,
-                images: open_image_servers(dir)?,
+                images: Mutex::new(open_image_servers(dir)?.into()),
                 counters: counters.into_iter().collect::<io::Result<_>>()?,
                 device,
                 asking: Mutex::default(),
@@ -64,6 +64,18 @@ impl DiskMonitor {
         };
         let opened = disk.is_mounted().then(open).transpose();
         opened.context(format!("watching the disk {}", disk.root().display()))
+    }
+
+    /// Watches the images that have been linked to the disk in `dir` since [`Self::open`].
+    pub(crate) fn watch_images(&self, dir: &Path) -> Result<()> {
+        let servers = open_image_servers(dir);
+        let servers = servers.context(format!("watching the images of {}", dir.display()))?;
+        *self.images.lock() = servers.into();
+        Ok(())
+    }
+
+    fn list_images(&self) -> Arc<[Option<ServedDisk>]> {
+        self.images.lock().clone()
     }
 
     /// Returns why the disk has failed, as far as that is known. Never waits.
@@ -75,7 +87,7 @@ impl DiskMonitor {
             Some(image) => image.find_failure(),
             None => Some("its server has ended".into()),
         };
-        if let Some(cause) = self.images.iter().find_map(find) {
+        if let Some(cause) = self.list_images().iter().find_map(find) {
             return Some(DiskFailure::Other(format!("its image has failed: {cause}")));
         }
         if self.has_counted_trouble().unwrap_or(false) {
@@ -85,7 +97,7 @@ impl DiskMonitor {
     }
 
     pub(crate) fn has_servers(&self) -> bool {
-        self.served.is_some() || !self.images.is_empty()
+        self.served.is_some() || !self.images.lock().is_empty()
     }
 
     fn has_counted_trouble(&self) -> io::Result<bool> {
@@ -120,7 +132,8 @@ impl DiskMonitor {
     /// `owner` is a noun for the error, such as "the sandbox". Blocks.
     pub(crate) fn probe(&self, owner: &str) -> Result<()> {
         let searched = self.search_lost_tables();
-        let mut servers = self.images.iter().chain([&self.served]).flatten();
+        let images = self.list_images();
+        let mut servers = images.iter().chain([&self.served]).flatten();
         let served = || servers.find_map(|server| server.probe().err());
         let cause = self.find_failure().map(|failure| failure.to_string());
         match cause.or_else(|| Some(searched.err().or_else(served)?.to_string())) {

@@ -66,6 +66,11 @@ impl SandboxFiles {
         Ok(files)
     }
 
+    /// Call this if the members have started after [`Self::open`]: only their start links the images.
+    pub(crate) fn watch_images(&self) -> Result<()> {
+        (self.disk.as_ref()).map_or(Ok(()), |disk| disk.watch_images(&self.dir.0))
+    }
+
     pub(crate) fn has_failed(&self) -> bool {
         (self.disk.as_ref()).is_some_and(|disk| disk.find_failure().is_some())
     }

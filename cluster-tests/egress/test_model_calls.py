@@ -5,7 +5,7 @@ import os
 import select
 import signal
 import threading
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -107,6 +107,49 @@ def test_retry_takes_its_call_over_after_a_crash(
     result = command.wait()
     assert result.text.split() == ["call-1", "call-2"] and list_mask(result) == []
     assert len(list_turns(host, box, "(request")) == 2, "the retry needs no dump"
+
+
+@contextmanager
+def refuse_connections():
+    rule = "type filter hook output priority 0; tcp dport 80 reject with tcp reset;"
+    run_script(f"nft 'table ip down {{ chain out {{ {rule} }}; }}'")
+    try:
+        yield
+    finally:
+        run_script("nft delete table ip down")
+
+
+@pytest.mark.parametrize(("options", "url"), [(SERVER, f"http://{PRIVATE}"), *WAYS])
+def test_unreachable_server_masks_until_it_answers(create, model, options, url):
+    # The first tries may only break the host's idle connections of earlier tests.
+    box, call = create(options), build_agent("ask(retries=4)", url)
+    with refuse_connections():
+        for _ in range(2):
+            lost = box.exec(call)
+            assert (lost.text, lost.masked) == ("lost\n", True)
+    fork = box.fork()
+    box.restore(force=True)
+    for number, each in enumerate([box, fork], 1):
+        assert list_mask(each.describe()) == ["model_unreachable"] and each.masked
+        answered = each.exec(call)
+        assert (answered.text, list_mask(answered)) == (f"call-{number}\n", [])
+        each.restore(force=True)
+        assert list_mask(each.describe()) == []
+        assert "model_unreachable" not in [incident.kind for incident in each.incidents]
+
+
+def test_error_of_the_server_and_a_closed_port_beside_it_do_not_mask(create, outside):
+    outside.routes["llm"] = lambda handler, _: handler.respond(500, b"overloaded")
+    box = create(f"--model-at {PRIVATE}")
+    for url in (f"http://{PRIVATE}", f"http://{PRIVATE}:9"):
+        result = box.exec(build_agent("ask()", url))
+        assert (result.text, list_mask(result)) == ("lost\n", [])
+
+
+def test_server_whose_name_has_no_address_masks(create):
+    box = create("--model-at absent.invalid:80")
+    result = box.exec(build_agent("ask()", "http://absent.invalid"))
+    assert (result.text, list_mask(result)) == ("lost\n", ["model_unreachable"])
 
 
 def test_public_server_that_a_team_names_is_dialled_from_the_host_within_its_rules(

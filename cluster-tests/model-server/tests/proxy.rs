@@ -118,6 +118,7 @@ impl Rig {
         let mut services = Services::default();
         services.set("anthropic", &url).unwrap();
         let settings = ProxySettings {
+            named_services: Vec::new(),
             own_upstreams: Default::default(),
             upstream: Upstream::new(&Default::default()),
             services,

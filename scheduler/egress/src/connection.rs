@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::net::sockopt::set_socket_linger;
+use tidepool_model_proxy::Contact;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -139,6 +140,9 @@ async fn choose_way(client: &Client, stream: &mut TcpStream) -> io::Result<()> {
     }
     let _ticket = admit_tunnel(proxy, &to).await?;
     let mut server = connect(proxy, &to, spare).await?;
+    // The host cannot see the answers in a tunnel, so the connection stands for one.
+    let watch = proxy.watch_server(&to).await;
+    watch(Contact::Answered);
     server.write_all(&start).await?;
     join_sockets(stream, &server).await?;
     Ok(set_socket_linger(&*stream, None)?)
@@ -261,6 +265,8 @@ async fn join_streams(
     client.name_tunnel();
     client.proxy.check_address(to).await?;
     let _ticket = admit_tunnel(&client.proxy, to).await?;
+    let watch = client.proxy.watch_server(to).await;
+    watch(Contact::Answered);
     tokio::io::copy_bidirectional(stream, &mut server)
         .await
         .map(drop)

@@ -11,6 +11,7 @@ use tokio::time::sleep;
 
 use crate::proxy::{EgressProxy, WEB_PORTS};
 use crate::rules::{Dial, Treatment};
+use crate::target::Destination;
 use crate::upstream::{Link, Spare, describe_failed_dial, dial};
 
 /// A client that has not ended its handshake after this time has given up.
@@ -45,6 +46,12 @@ pub async fn answer_knock(proxy: Arc<EgressProxy>, address: SocketAddrV4) -> io:
         Err(e) if e.kind() == ErrorKind::PermissionDenied && is_web => return Ok(()),
         Err(_) if may_answer_alone(&proxy, address.port()) => return Ok(()),
         Err(e) => {
+            // The client has not named its server yet.
+            let known = Destination {
+                name: proxy.find_name(address),
+                address,
+            };
+            proxy.note_failed_connection(&known, &e).await;
             if e.kind() != ErrorKind::ConnectionRefused {
                 proxy.note_refusal(&describe_failed_dial(&to, &e));
             }

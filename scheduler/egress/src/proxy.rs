@@ -8,7 +8,7 @@ use std::time::Instant;
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
-use tidepool_model_proxy::Interceptor;
+use tidepool_model_proxy::{Contact, Interceptor, ModelServer, ServerWatch};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
 
@@ -173,13 +173,32 @@ impl EgressProxy {
         // With `report_only`, the connection that follows is reported.
         if rules.may_look_up(&name) || rules.policy.report_only {
             stems.into_iter().for_each(retract_tries);
-            return Some(self.resolve(&name).await);
+            let addresses = self.resolve(&name).await;
+            if addresses.is_empty() {
+                self.note_unresolved(&name);
+            }
+            return Some(addresses);
         }
         let is_settled = |stem: &&str| rules.may_look_up(stem) || notes.has(&forbid(stem).text);
         if !name.ends_with(".arpa") && !stems.iter().any(is_settled) {
             self.note_refusal(&forbid(&name));
         }
         None
+    }
+
+    /// Reports a model server whose name has no address.
+    fn note_unresolved(&self, name: &str) {
+        let mut servers = self.model_servers.0.iter();
+        let is_named = |hosts: &Hosts| matches!(hosts, Hosts::Name(own) if own == name);
+        if let Some(models) = &self.interceptor
+            && let Some(server) = servers.find(|server| is_named(&server.pattern.hosts))
+        {
+            let watch = models.watch_server(ModelServer {
+                name: name.to_owned(),
+                is_named_alone: !server.is_preset,
+            });
+            watch(Contact::Unreachable("its name has no IPv4 address".into()));
+        }
     }
 
     async fn resolve(&self, name: &str) -> Vec<Ipv4Addr> {
@@ -206,8 +225,13 @@ impl EgressProxy {
 
     /// Returns whether a connection of the sandbox to this address leads to a model server.
     pub async fn is_model_address(&self, address: SocketAddrV4) -> bool {
-        let name = self.names.lock().find_name(*address.ip(), |_| true);
+        let name = self.find_name(address);
         self.is_model_server(&Destination { name, address }).await
+    }
+
+    /// Returns a name for which the sandbox has got this address.
+    pub(crate) fn find_name(&self, address: SocketAddrV4) -> Option<String> {
+        self.names.lock().find_name(*address.ip(), |_| true)
     }
 
     /// Returns the model proxy, if a connection to this address leads to a model server.
@@ -218,6 +242,26 @@ impl EgressProxy {
 
     /// Returns whether a destination is a model server, by whichever name or address.
     pub(crate) async fn is_model_server(&self, to: &Destination) -> bool {
+        self.find_model_server(to).await.is_some()
+    }
+
+    /// Begins an attempt to reach a destination. Only the outcome at a model server counts.
+    pub(crate) async fn watch_server(&self, to: &Destination) -> ServerWatch {
+        match (&self.interceptor, self.find_model_server(to).await) {
+            (Some(models), Some(server)) => models.watch_server(server),
+            _ => Box::new(|_| ()),
+        }
+    }
+
+    /// Reports a failed connection, unless a rule has refused it.
+    pub(crate) async fn note_failed_connection(&self, to: &Destination, failure: &io::Error) {
+        if failure.kind() != io::ErrorKind::PermissionDenied {
+            let watch = self.watch_server(to).await;
+            watch(Contact::Unreachable(failure.to_string()));
+        }
+    }
+
+    async fn find_model_server(&self, to: &Destination) -> Option<ModelServer> {
         for server in &self.model_servers.0 {
             let pattern = &server.pattern;
             // Many names may share the address of a server that is named by its name.
@@ -226,10 +270,13 @@ impl EgressProxy {
                 None => !server.is_preset && self.leads_to(pattern, to.address).await,
             };
             if is_match {
-                return true;
+                return Some(ModelServer {
+                    name: to.to_string(),
+                    is_named_alone: !server.is_preset && pattern.is_single(),
+                });
             }
         }
-        false
+        None
     }
 
     /// Returns the widest reach of the model servers that have this address.

@@ -116,6 +116,16 @@ impl Pattern {
         }
     }
 
+    /// Returns whether it names only one host, at only one port.
+    pub(crate) fn is_single(&self) -> bool {
+        let is_one_host = match &self.hosts {
+            Hosts::Name(_) => true,
+            Hosts::Below(_) => false,
+            Hosts::Range(range) => range.prefix_len() == range.max_prefix_len(),
+        };
+        is_one_host && self.ports.start() == self.ports.end()
+    }
+
     /// Returns a higher number for a narrower pattern.
     pub(crate) fn rank(&self) -> usize {
         match &self.hosts {

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
 use rustls::pki_types::ServerName;
-use tidepool_model_proxy::{Body, Mask};
+use tidepool_model_proxy::{Body, Contact, Mask};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -104,6 +104,7 @@ impl Sender {
             Some((_, server)) => server,
             None => connect_http(&proxy, &to, is_tls, Some(&spare)).await?,
         };
+        let watch = proxy.watch_server(&to).await;
         drop((proxy, spare));
         let response = server.send_request(request).await.map_err(|e| {
             if !is_malformed(&e) {
@@ -111,6 +112,7 @@ impl Sender {
             }
             Failure::Broken(Refusal::failed(format!("the response of {to} has {e}")).into())
         })?;
+        watch(Contact::Answered);
         let status = response.status().as_u16();
         mask_response(response, &masks).ok_or_else(|| {
             let text = format!(
@@ -169,6 +171,9 @@ pub(crate) async fn connect(
         return Ok(stream);
     }
     let dialed = dial(proxy, &addresses, to.address.port()).await;
+    if let Err(e) = &dialed {
+        proxy.note_failed_connection(to, e).await;
+    }
     dialed.map_err(|e| describe_failed_dial(to, &e))
 }
 

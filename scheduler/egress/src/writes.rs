@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, request};
 use http_body_util::BodyExt;
 use tidepool_basics::tasks;
-use tidepool_model_proxy::Body;
+use tidepool_model_proxy::{Body, Contact};
 use tidepool_proto::api::egress::{Resolution, WriteInfo, WriteState};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -219,12 +219,14 @@ async fn send_once(
             "not sent: the server hung up before {info}"
         )));
     }
+    let watch = proxy.watch_server(&write.to).await;
     let request = Request::from_parts(write.head, build_body(write.body));
     let response = match timeout(RESPONSE_TIME, server.send_request(request)).await {
         Ok(Ok(response)) => response,
         Ok(Err(e)) => return Err(describe_doubt(info, e)),
         Err(e) => return Err(describe_doubt(info, e)),
     };
+    watch(Contact::Answered);
     let status = response.status().as_u16();
     let doubt = |e| describe_doubt(info, format!("cannot record its status {status}: {e}"));
     if let Some(response) = mask_response(response, &masks) {

@@ -7,7 +7,7 @@ use http::{Method, Request, Response};
 use crate::api::{Endpoint, RequestTarget};
 use crate::proxy::ModelProxy;
 use crate::steps::{Outcome, StepRequest};
-use crate::{Body, OpenCall, Peer, ProxyError, TurnKeeper};
+use crate::{Body, ModelServer, OpenCall, Peer, ProxyError, ServerWatch, TurnKeeper};
 
 /// Sends a request to its model. It may outlive the client's connection.
 pub type SendRequest =
@@ -37,6 +37,9 @@ pub trait Interceptor: Send + Sync {
 
     /// Notes a request that is no step.
     fn begin_call_to(&self, path: &str) -> OpenCall;
+
+    /// See [`TurnKeeper::watch_server`].
+    fn watch_server(&self, server: ModelServer) -> ServerWatch;
 
     /// Lets new connections wait for the next daemon.
     fn close(&self);
@@ -95,6 +98,10 @@ impl<K: TurnKeeper> Interceptor for ModelProxy<K> {
 
     fn begin_call_to(&self, path: &str) -> OpenCall {
         self.begin_other_call(path)
+    }
+
+    fn watch_server(&self, server: ModelServer) -> ServerWatch {
+        self.turns.keeper.watch_server(server)
     }
 
     fn close(&self) {

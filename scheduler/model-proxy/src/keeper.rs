@@ -25,6 +25,26 @@ pub struct Origin {
 /// A call that a client inside the sandbox waits for. Dropping it ends that wait.
 pub type OpenCall = Box<dyn Send + Sync>;
 
+/// A destination of calls to a model.
+#[derive(Debug, Clone)]
+pub struct ModelServer {
+    pub name: String,
+    /// The sandbox's settings name this very host and port, and not a range or a preset.
+    pub is_named_alone: bool,
+}
+
+/// The outcome of an attempt to reach a model server.
+#[derive(Debug)]
+pub enum Contact {
+    /// The server has responded, with whichever status.
+    Answered,
+    /// The host could not connect, for this reason.
+    Unreachable(String),
+}
+
+/// Takes the outcome of one attempt. Another outcome, such as a hang-up, only drops it.
+pub type ServerWatch = Box<dyn FnOnce(Contact) + Send + Sync>;
+
 /// Checkpoints the sandbox of an agent, and journals the answers of its model.
 pub trait TurnKeeper: Send + Sync + 'static {
     type Gate: AnswerGate;
@@ -48,6 +68,11 @@ pub trait TurnKeeper: Send + Sync + 'static {
 
     /// Notes a connection that is left for the next daemon.
     fn note_waiting_connection(&self) {}
+
+    /// Notes the start of an attempt to reach a model server.
+    fn watch_server(&self, _server: ModelServer) -> ServerWatch {
+        Box::new(|_| ())
+    }
 
     /// Notes a request that may ask for the next step in a way that the proxy does not know.
     fn count_unrecognized(&self, path: &str);

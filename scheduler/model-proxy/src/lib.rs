@@ -56,7 +56,9 @@ pub use answer::{Answer, AnswerHead};
 pub use api::{ModelApi, TurnRequest};
 pub use error::{ProxyError, SettingError};
 pub use interception::{Interceptor, ModelCall, SendRequest, is_unrecognized, may_be_step};
-pub use keeper::{AnswerGate, EndOfTurn, OpenCall, Origin, Peer, TurnKeeper};
+pub use keeper::{
+    AnswerGate, Contact, EndOfTurn, ModelServer, OpenCall, Origin, Peer, ServerWatch, TurnKeeper,
+};
 pub use keys::{KeySource, PLACEHOLDER_KEY};
 pub use mask::Mask;
 pub use meaning::{CallName, Meaning};

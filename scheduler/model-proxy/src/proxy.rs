@@ -18,7 +18,8 @@ use crate::turns::Turns;
 use crate::upstream::{Upstream, is_websocket};
 use crate::websocket::Relay;
 use crate::{
-    Body, CallName, OpenCall, Peer, ProxyError, SentCalls, Services, TurnKeeper, hold_for_body,
+    Body, CallName, Contact, ModelServer, OpenCall, Peer, ProxyError, SentCalls, ServerWatch,
+    Services, TurnKeeper, hold_for_body,
 };
 
 /// The limits of one sandbox.
@@ -45,6 +46,8 @@ pub struct ProxySettings {
     /// The clients of the services whose URLs the sandbox's creator has chosen.
     pub own_upstreams: BTreeMap<String, Upstream>,
     pub services: Services,
+    /// The services that the sandbox's own settings name.
+    pub named_services: Vec<String>,
     /// Without it, the sandbox may use all services and their keys.
     pub check_use: Option<UseCheck>,
     /// A request whose instructions contain one of these texts is not a turn.
@@ -67,6 +70,7 @@ pub(crate) struct Connection {
 /// A request whose URL and key are those of its service.
 struct RoutedRequest {
     upstream: Upstream,
+    server: ModelServer,
     head: request::Parts,
     target: RequestTarget,
     /// The host's key, if the request carries it.
@@ -76,13 +80,9 @@ struct RoutedRequest {
 }
 
 impl RoutedRequest {
-    async fn send(self, body: Body) -> Result<Response<Body>, ProxyError> {
-        send_masked(
-            self.upstream,
-            self.key,
-            Request::from_parts(self.head, body),
-        )
-        .await
+    async fn send(self, body: Body, watch: ServerWatch) -> Result<Response<Body>, ProxyError> {
+        let request = Request::from_parts(self.head, body);
+        send_masked(self.upstream, self.key, request, watch).await
     }
 }
 
@@ -90,8 +90,15 @@ async fn send_masked(
     upstream: Upstream,
     key: Option<ApiKey>,
     request: Request<Body>,
+    watch: ServerWatch,
 ) -> Result<Response<Body>, ProxyError> {
-    let response = upstream.send(request).await?;
+    let sent = upstream.send(request).await;
+    match &sent {
+        Ok(_) => watch(Contact::Answered),
+        Err(e @ ProxyError::Unreachable(_)) => watch(Contact::Unreachable(e.describe())),
+        Err(_) => {}
+    }
+    let response = sent?;
     Ok(match key {
         Some(key) => key.mask_response(response),
         None => response,
@@ -103,6 +110,7 @@ pub struct ModelProxy<K> {
     upstream: Upstream,
     own_upstreams: BTreeMap<String, Upstream>,
     services: Services,
+    named_services: Vec<String>,
     check_use: Option<UseCheck>,
     pub(crate) limits: ProxyLimits,
     pub(crate) turns: Arc<Turns<K>>,
@@ -116,6 +124,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
             upstream: settings.upstream,
             own_upstreams: settings.own_upstreams,
             services: settings.services,
+            named_services: settings.named_services,
             check_use: settings.check_use,
             limits: settings.limits,
             turns: Arc::new(Turns {
@@ -161,7 +170,8 @@ impl<K: TurnKeeper> ModelProxy<K> {
             Endpoint::Other => {}
         }
         let open = unread.map(|_unread| self.begin_other_call(&request.target.path));
-        let response = request.send(body).await?;
+        let watch = self.turns.keeper.watch_server(request.server.clone());
+        let response = request.send(body, watch).await?;
         Ok(hold_for_body(response, open))
     }
 
@@ -182,6 +192,10 @@ impl<K: TurnKeeper> ModelProxy<K> {
         };
         head.uri = route.url;
         let upstream = self.own_upstreams.get(&service).unwrap_or(&self.upstream);
+        let server = ModelServer {
+            name: service.clone(),
+            is_named_alone: self.named_services.contains(&service),
+        };
         let key = insert_key(&mut head, route.key).await?;
         let permit = Permit {
             check: self.check_use.clone(),
@@ -193,6 +207,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
         permit.confirm().await?;
         Ok(RoutedRequest {
             upstream: upstream.clone(),
+            server,
             key,
             permit,
             connection: head.extensions.remove(),
@@ -211,7 +226,12 @@ impl<K: TurnKeeper> ModelProxy<K> {
         let upstream = request.upstream;
         let path = unread.as_ref().map(|_| request.target.path.clone());
         let key = request.key;
-        let send = move |request| send_masked(upstream, key, request);
+        let prepare_sending = || {
+            let watch = self.turns.keeper.watch_server(request.server.clone());
+            let (upstream, key) = (upstream.clone(), key.clone());
+            move |request| send_masked(upstream, key, request, watch)
+        };
+        let (send_step, send) = (prepare_sending(), prepare_sending());
         let step = StepRequest {
             api,
             target: request.target,
@@ -219,7 +239,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
             peer: request.connection.map(|connection| connection.peer),
             unread,
         };
-        match self.turns.answer_step(step, send.clone()).await? {
+        match self.turns.answer_step(step, send_step).await? {
             Outcome::Answered(response) => Ok(response),
             Outcome::NoStep(request) => {
                 let open = path.map(|path| self.begin_other_call(&path));
@@ -248,7 +268,8 @@ impl<K: TurnKeeper> ModelProxy<K> {
         let connection = request.connection.take();
         let (target, key) = (request.target.clone(), request.key.clone());
         let permit = request.permit.clone();
-        let mut response = request.send(body).await?;
+        let watch = self.turns.keeper.watch_server(request.server.clone());
+        let mut response = request.send(body, watch).await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let peer = connection.as_ref().map(|connection| connection.peer);
             let relay = Relay::new(self.turns.clone(), target, key, peer);

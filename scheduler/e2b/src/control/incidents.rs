@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tidepool_host_client::calls;
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::events::{EventRange, LoggedEvent};
-use tidepool_proto::api::{Incident, Incidents, SandboxInfo};
+use tidepool_proto::api::{Incident, IncidentKind, Incidents, SandboxInfo};
 
 use crate::error::Result;
 use crate::gateway::Gateway;
@@ -61,8 +61,11 @@ pub(super) fn add_incidents(
     info: &SandboxInfo,
     logged: &HashMap<SandboxId, Incidents>,
 ) -> Value {
-    let lists = logged.get(&info.id).into_iter().chain(&info.mask);
-    let incidents = Incidents::from_iter(lists.flat_map(Incidents::iter).cloned());
+    // Only the mask knows whether a model has answered again.
+    let lasts = |own: &&Incident| own.kind != IncidentKind::ModelUnreachable || info.mask.is_none();
+    let logged = logged.get(&info.id).into_iter().flat_map(Incidents::iter);
+    let all = (logged.filter(lasts)).chain(info.mask.iter().flat_map(Incidents::iter));
+    let incidents = Incidents::from_iter(all.cloned());
     if !incidents.is_empty() {
         document["metadata"][METADATA_KEY] = json!(incidents).to_string().into();
     }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use tidepool_model_proxy::{CallName, EndOfTurn, OpenCall, Origin, ProxyError};
-use tidepool_model_proxy::{TurnKeeper, TurnRequest};
+use tidepool_model_proxy::{ModelServer, ServerWatch, TurnKeeper, TurnRequest};
 use tidepool_proto::ErrorKind;
 use tidepool_scheduler_core::awaited_calls::{CallKind, UNREAD};
 use tidepool_scheduler_core::engine::ModelLatencies;
@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::agent::checkpoint::RequestCheckpoints;
 use crate::agent::gate::{Gate, JournalEntry};
 use crate::agent::instance::AgentInstance;
+use crate::agent::reach::ModelReach;
 use crate::agent::turn::AgentTurn;
 use crate::backend::instance::Instance;
 use crate::clock::now_ms;
@@ -37,6 +38,7 @@ pub(crate) struct Keeper {
     pub(super) instance: Arc<dyn Instance>,
     pub(super) journal: Arc<Journal>,
     pub(super) calls: Arc<CallWatch>,
+    pub(super) reach: Arc<ModelReach>,
     pub(super) latencies: Arc<Mutex<ModelLatencies>>,
     pub(super) checkpoints: Arc<RequestCheckpoints>,
 }
@@ -98,6 +100,10 @@ impl TurnKeeper for Keeper {
 
     fn note_waiting_connection(&self) {
         self.calls.note_waiting_connection();
+    }
+
+    fn watch_server(&self, server: ModelServer) -> ServerWatch {
+        self.reach.watch_server(server)
     }
 
     fn count_unrecognized(&self, path: &str) {

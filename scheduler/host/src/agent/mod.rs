@@ -3,13 +3,14 @@
 //! A sandbox with an agent's profile or with model servers has a model proxy. For each request of a
 //! turn, the proxy calls the [`keeper`], which finds the request a [`checkpoint`] and returns a
 //! [`gate`] for the answer. [`turn`] journals the answer, and [`sockets`] sees when the agent has
-//! read it.
+//! read it. [`reach`] masks the sandbox while its model cannot be reached.
 
 mod checkpoint;
 mod gate;
 mod grants;
 mod instance;
 mod keeper;
+mod reach;
 mod sockets;
 mod turn;
 
@@ -25,6 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::agent::grants::build_use_check;
 use crate::agent::keeper::Keeper;
+use crate::agent::reach::ModelReach;
 use crate::backend::instance::Instance;
 use crate::context::HostContext;
 use crate::egress::Past;
@@ -56,6 +58,7 @@ impl RunningProxy {
             upstream: host.models.upstream().clone(),
             own_upstreams: (host.models).list_own_upstreams(&record.name, &record.model_urls),
             services: host.models.list_services(&sandbox.record.model_urls)?,
+            named_services: Vec::from_iter(record.model_urls.keys().cloned()),
             check_use: build_use_check(&host.teams, &sandbox.record).await?,
             side_tasks: profile.map_or(&[], |profile| &profile.side_tasks),
             // Harnesses poll such sandboxes with commands, and a command waits for streams.
@@ -80,6 +83,7 @@ impl RunningProxy {
             instance: instance.clone(),
             journal: journal.clone(),
             calls: calls.clone(),
+            reach: ModelReach::new(host, sandbox).ok_or_else(|| sandbox.describe_absence())?,
             latencies: Arc::default(),
             checkpoints: Arc::default(),
         };

@@ -3,17 +3,18 @@
 
 use std::io::Write;
 use std::net::TcpListener;
+use std::process::Stdio;
 use std::sync::Mutex;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::counter::start_counter;
 use tidepool_cluster_tests::network::{Acceptor, ip, run_in};
 use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
-use tidepool_cluster_tests::{Fleet, SharedHost, TestHost, run_command, wait_until};
+use tidepool_cluster_tests::{CommandOutput, Fleet, SharedHost, TestHost, run_command, wait_until};
 use tidepool_proto::api::{ExecEvent, ExecRequest};
 
-use crate::incidents::{TRACE, find_freezer};
+use crate::incidents::{TRACE, find_freezer, list_incidents};
 
 fn run(host: &TestHost, line: &str) -> Value {
     host.cli(line.split(' ')).json()
@@ -97,6 +98,57 @@ fn long_freeze_between_commands_masks_only_a_sandbox_with_a_process() {
     assert_eq!(read_mask(&host, "fork"), ["host_freeze"]);
     assert_eq!(read_mask(&host, "server"), ["host_freeze"]);
     assert_eq!(read_mask(&host, "empty"), [""; 0]);
+}
+
+/// Returns the detail `masked` in the event of a sandbox's removal.
+fn read_removal(host: &TestHost, sandbox: &str) -> Value {
+    let events = run(host, "events --kind sandbox.removed");
+    let mut events = events["events"].as_array().unwrap().iter();
+    events.find(|event| event["sandbox"] == sandbox).unwrap()["details"]["masked"].clone()
+}
+
+#[test]
+fn failed_look_leaves_the_mask_out_of_descriptions_and_events() {
+    let host = TestHost::new();
+    let id = id_of(&host.create("silent"));
+    host.create("empty");
+    start_counter(&host, "silent");
+    let show = |name: &str| run(&host, &format!("sandbox show {name}"))["mask"].clone();
+    wait_until("the host vouches for it", || show("silent") == json!([]));
+    for listed in run(&host, "sandbox list").as_array().unwrap() {
+        let has_proof = listed["name"] == "empty";
+        assert_eq!(listed["mask"] == json!([]), has_proof, "{listed}");
+    }
+
+    std::fs::write(find_freezer(&host, &id), "1").unwrap();
+    wait_until("the mask is unknown", || show("silent").is_null());
+    run(&host, "sandbox rm --forget silent empty");
+    assert_eq!(read_removal(&host, "silent"), Value::Null);
+    assert_eq!(read_removal(&host, "empty"), "false");
+}
+
+#[test]
+fn removal_during_a_stalled_step_waits_for_its_look() {
+    let host = TestHost::new();
+    let id = id_of(&host.create("a"));
+    host.create("clock");
+    start_counter(&host, "a");
+    let spawn = |line: &str| {
+        let mut command = host.command(line.split(' '));
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.spawn().unwrap()
+    };
+    let freezer = find_freezer(&host, &id);
+    std::fs::write(&freezer, "1").unwrap();
+    let step = spawn("exec a -- true");
+    host.cli("exec clock --timeout 6s -- sleep 999".split(' '));
+    assert_eq!(run(&host, "sandbox show a")["mask"], Value::Null);
+    let removal = spawn("sandbox rm --forget a");
+    host.cli("exec clock --timeout 1s -- sleep 999".split(' '));
+    std::fs::write(&freezer, "0").unwrap();
+    assert_eq!(CommandOutput::wait_for(removal).code, 0);
+    CommandOutput::wait_for(step);
+    assert_eq!(read_removal(&host, "a"), "true");
 }
 
 #[test]
@@ -196,6 +248,12 @@ fn wait_for_cpus_masks_only_if_others_cause_it() {
     wait_until("a neighbour is masked", || {
         list_kinds(&run(&host, "sandbox show s0")).contains(&"host_shortage".into())
     });
+    // The first result uses up the first incident, and the mask has that kind from then on.
+    for _ in 0..2 {
+        wait_until("a starved result says so itself", || {
+            list_incidents(&host.exec("s0", "true")["turn"]).contains(&"host_shortage!".into())
+        });
+    }
 }
 
 #[test]

@@ -89,6 +89,7 @@ class AsyncCommand:
         self._stdin_lock = asyncio.Lock()
         self._change = change
         self._is_saved = False
+        self._is_replayed = False
 
     def __reduce__(self) -> tuple[object, ...]:
         arguments = (self._api, self._sandbox_id, self._request, self._stdin_bytes, self._change)
@@ -127,6 +128,7 @@ class AsyncCommand:
                     raise describe_cut_answer("the answer ended before the command")
 
     async def _note_start(self, started: Started) -> tuple[Incident, ...]:
+        self._is_replayed = started.replayed
         if self._change and self._change.key:
             is_replay = started.replayed or started.resumed
             return await self._api.note_key(self._change.key, is_replay=is_replay)
@@ -140,6 +142,8 @@ class AsyncCommand:
         if self._change and not self._change.key and not is_clean:
             self._api.seen.note_change_without_key()
         incidents, mask = merge_incidents(end.incidents, own), merge_incidents(own, end.mask)
+        if not self._is_replayed:
+            self._api.seen.note_present_mask(mask)
         self._api.seen.add([*mask, *incidents])
         for one in incidents:
             is_new = one.masked and all(known.kind != one.kind for known in mask)

@@ -14,7 +14,7 @@ import httpx
 from .api import Api
 from .changes import REPLAYED_HEADER, Change
 from .errors import MaskedError, TidepoolError
-from .incidents import REPLAY_AFTER_CHANGE, Incident, SeenIncidents, parse_incidents
+from .incidents import REPLAY_AFTER_CHANGE, UNKNOWN_MASK, Incident, SeenIncidents, parse_incidents
 from .records import Json
 
 # No owner has this name.
@@ -43,7 +43,10 @@ class SandboxApi(Api):
         return {"Tidepool-Owner": self.owner}
 
     def note_description(self, info: Json) -> None:
-        self.seen.add(parse_incidents(info, "mask"))
+        mask = parse_incidents(info, "mask")
+        if "mask" in info:
+            self.seen.note_present_mask(mask)
+        self.seen.add(mask)
 
     @asynccontextmanager
     async def open(
@@ -54,8 +57,12 @@ class SandboxApi(Api):
             self.seen.note_change_without_key()
         options["headers"] = self.list_headers()
         async with self.base.open(method, path, change=change, **options) as response:
-            if "Tidepool-Masked" in response.headers and not self.seen.is_masked:
-                self.note_description(await self.base.call("GET", f"sandboxes/{self._id}"))
+            is_news = "Tidepool-Masked" in response.headers and not self.seen.is_masked
+            if is_news or (method == "GET" and self.seen.has_passing_incident):
+                info = await self.base.call("GET", f"sandboxes/{self._id}")
+                self.note_description(info)
+                if is_news and "mask" not in info:
+                    self.seen.add([UNKNOWN_MASK])
             if change and change.key:
                 is_replay = response.headers.get(REPLAYED_HEADER) == "true"
                 await self.note_key(change.key, is_replay=is_replay)

@@ -51,6 +51,9 @@ LOST_OUTPUT = Incident(
 REPLAY_AFTER_CHANGE = Incident(
     "replay", True, "a used key has replayed its result after a new change without a key"
 )
+UNKNOWN_MASK = Incident("mask_unknown", True, "the host could not look for incidents in time")
+# A later mask without these kinds proves that they are over.
+PASSING_KINDS = (UNKNOWN_MASK.kind, "model_unreachable")
 
 
 class SeenIncidents:
@@ -65,6 +68,15 @@ class SeenIncidents:
     @property
     def is_masked(self) -> bool:
         return any(incident.masked for incident in self.all)
+
+    @property
+    def has_passing_incident(self) -> bool:
+        return any(incident.kind in PASSING_KINDS for incident in self.all)
+
+    def note_present_mask(self, mask: Iterable[Incident]) -> None:
+        """Forgets the passing incidents that the sandbox's present mask lacks."""
+        over = set(PASSING_KINDS) - {incident.kind for incident in mask}
+        self.all = tuple(incident for incident in self.all if incident.kind not in over)
 
     def note_change_without_key(self) -> None:
         self._has_changed_without_key = True

@@ -162,8 +162,8 @@ class SandboxInfo:
     main_command: Json | None = detail(None)
     """The key and the exit code of the command of `tidepool run -d`."""
     mask: tuple[Incident, ...] | None = detail(None)
-    """The incidents that mask its state. None if that is unknown: in a listing for a dead sandbox,
-    and from hosts before 0.7."""
+    """The incidents that mask its state. None if that is unknown, as when the host could not look
+    in time. A trainer then drops the episode."""
     owner: str | None = detail(None)
     """It changes with each `take_over`."""
 

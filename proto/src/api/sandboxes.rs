@@ -319,7 +319,8 @@ pub struct SandboxInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub programs_at_risk: Option<String>,
     /// The incidents that mask its state. Checkpoints keep them, and forks inherit them. It is
-    /// absent if it is unknown: in a listing for a dead sandbox, and from hosts before 0.7.
+    /// absent if it is unknown: if the host could not look for incidents in time, during a failover,
+    /// in a listing for a sandbox that is dead or has processes, and from hosts before 0.7.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<super::Incident>>)]
     pub mask: Option<super::Incidents>,

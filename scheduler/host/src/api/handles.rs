@@ -47,17 +47,25 @@ pub(super) async fn serve_handle(
     };
     let sandbox = host.sandboxes.find_or_learn(which).await?;
     owners::check_owner(&host, &sandbox, &owner).await?;
-    // A reward may be read from a file long after the last turn, and that read may wait for a thaw.
     let is_read = request.method() == Method::GET;
     if is_read {
-        masks::refresh_mask(&host, &sandbox).await;
+        sandbox.wait_for_repeated_calls().await;
     }
+    // A description takes its own look.
+    let below = request.uri().path().strip_prefix("/v1/sandboxes/");
+    let is_description = below.is_some_and(|rest| !rest.contains('/'));
     let mut response = next.run(request).await;
-    if is_read {
-        masks::refresh_mask(&host, &sandbox).await;
-    }
-    if sandbox.is_masked_here() {
-        (response.headers_mut()).insert(MASKED, HeaderValue::from_static("true"));
+    let said = if is_read && !is_description && sandbox.instance().is_some() {
+        // A reward may be read from a file long after the last turn, and may wait for a thaw.
+        match masks::look_at_mask(&host, &sandbox, masks::HANDLE_WAIT).await {
+            Some(mask) => (!mask.is_empty()).then_some("true"),
+            None => Some("unknown"),
+        }
+    } else {
+        sandbox.is_masked_here().then_some("true")
+    };
+    if let Some(said) = said {
+        (response.headers_mut()).insert(MASKED, HeaderValue::from_static(said));
     }
     Ok(response)
 }

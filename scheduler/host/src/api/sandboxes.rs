@@ -37,7 +37,9 @@ use crate::error::{HostError, Result};
 use crate::host::{Host, listing};
 use crate::membership::peers::FORWARDED;
 use crate::operations::egress::add_waiting_writes;
-use crate::operations::masks::{complete_mask, is_masked_at_end};
+use crate::operations::masks::{
+    HANDLE_WAIT, SHORT_WAIT, complete_mask, is_masked_at_end, omit_unproven_mask,
+};
 use crate::operations::owners::check_owner;
 use crate::operations::present::Access;
 use crate::operations::restore::Restore;
@@ -182,7 +184,11 @@ async fn list_sandboxes(
     } else {
         listing::list_page(&host, actor.team(), &range).await
     };
-    listed.map(Json)
+    let mut listed = listed?;
+    for info in &mut listed {
+        omit_unproven_mask(&host, info);
+    }
+    Ok(Json(listed))
 }
 
 /// Creates and starts a sandbox.
@@ -211,10 +217,12 @@ async fn create_sandbox(
 )]
 async fn show_sandbox(
     State(host): WithHost,
+    headers: HeaderMap,
     Path(name): Path<String>,
 ) -> Result<Json<SandboxInfo>> {
     let mut info = host.locator().show_sandbox(&name).await?;
-    if let Err(error) = complete_mask(&host, &mut info).await {
+    let wait = super::handles::read_owner(&headers).map_or(SHORT_WAIT, |_| HANDLE_WAIT);
+    if let Err(error) = complete_mask(&host, &mut info, wait).await {
         tracing::warn!(sandbox = %info.name, %error, "cannot read a mask");
     }
     add_waiting_writes(&host, &mut info).await;

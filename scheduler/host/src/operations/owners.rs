@@ -8,7 +8,7 @@ use tidepool_proto::{ErrorKind, ErrorReason};
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::annotations::load_record;
-use crate::operations::masks::complete_mask;
+use crate::operations::masks::{HANDLE_WAIT, complete_mask};
 use crate::sandbox::Sandbox;
 
 const MAX_OWNER_BYTES: usize = 64;
@@ -36,7 +36,7 @@ pub(crate) async fn take_over(host: &Host, which: &str, owner: String) -> Result
     let sandbox = host.locator().find_here(&id.to_string()).await?;
     sandbox.learn_record(version, &record);
     let mut info = host.sandboxes.describe(&sandbox);
-    complete_mask(host, &mut info).await?;
+    complete_mask(host, &mut info, HANDLE_WAIT).await?;
     Ok(info)
 }
 

@@ -13,7 +13,7 @@ use tidepool_proto::{ErrorKind, ErrorReason, TurnNo};
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::locator::Location;
-use crate::operations::masks::complete_mask;
+use crate::operations::masks::{SHORT_WAIT, complete_mask};
 use crate::operations::verification::verify_checkpoint;
 use crate::progress::Reporter;
 use crate::sandbox::Sandbox;
@@ -81,10 +81,13 @@ async fn ask_holder(host: &Host, sandbox: &Sandbox) -> Result<SandboxInfo> {
             let call = calls::show_sandbox(&id);
             membership.peers.ask(remote.addr, call).await?
         }
-        _ => host.sandboxes.describe(sandbox),
+        _ => {
+            let mut info = host.sandboxes.describe(sandbox);
+            complete_mask(host, &mut info, SHORT_WAIT).await?;
+            info
+        }
     };
     if info.turn > TurnNo(0) {
-        complete_mask(host, &mut info).await?;
         // During a failover, no host has read it yet.
         if info.checkpoint.is_none() {
             info.checkpoint = host

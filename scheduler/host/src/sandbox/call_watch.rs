@@ -208,7 +208,7 @@ impl Sandbox {
         }
     }
 
-    fn find_undecided_calls(&self) -> Option<Arc<CallWatch>> {
+    pub(crate) fn find_undecided_calls(&self) -> Option<Arc<CallWatch>> {
         let watch = self
             .call_watch()
             .filter(|_| self.state() == SandboxState::Running)?;

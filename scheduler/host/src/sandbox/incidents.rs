@@ -79,7 +79,12 @@ impl Sandbox {
 
     /// Takes an incident from a task that must not wait for a turn. The turn that ends next has it.
     pub(crate) fn report_incident(self: &Arc<Self>, host: &Arc<HostContext>, new: Incident) {
-        self.note_lasting_incident(host, new);
+        let event = self.describe_incident(&new);
+        // A source repeats its report while the cause lasts. One event stands for all repetitions
+        // up to the next result.
+        if self.find_book().is_none_or(|book| book.lock().note(new)) {
+            host.events.note(event);
+        }
         let sandbox = self.clone();
         tasks::spawn(async move {
             let state = &mut *sandbox.lock_turn_state().await;
@@ -87,15 +92,6 @@ impl Sandbox {
                 sandbox.save_book(running, state.turn);
             }
         });
-    }
-
-    /// Notes an incident that its source repeats while the cause lasts. One event stands for all
-    /// repetitions up to the next result. The caller saves the book.
-    pub(super) fn note_lasting_incident(&self, host: &HostContext, new: Incident) {
-        let event = self.describe_incident(&new);
-        if self.find_book().is_none_or(|book| book.lock().note(new)) {
-            host.events.note(event);
-        }
     }
 
     /// Logs an incident that a client has seen, and keeps it for the mask, but for no result.

@@ -125,7 +125,10 @@ impl Turns<'_> {
         boundary: Option<&Boundary>,
     ) -> Result<TurnInfo> {
         self.refresh(state).await?;
-        self.sandbox.collect_incidents(self.host, state).await?;
+        match command.end {
+            Some(_) => self.sandbox.collect_for_result(self.host, state).await?,
+            None => self.sandbox.collect_incidents(self.host, state).await?,
+        }
         let end = EndOfCommand {
             at: Instant::now(),
             ms: now_ms(),

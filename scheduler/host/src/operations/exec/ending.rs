@@ -114,7 +114,7 @@ impl EndedCommand {
         // Its job is still open, so that a retry finds the job after a failure.
         // A result that comes before its checkpoint passes no other look.
         if self.may_have_been_frozen() || !sandbox.record.durability.is_default() {
-            sandbox.collect_incidents(host, state).await?;
+            sandbox.collect_for_result(host, state).await?;
         }
         let newest = state.turn;
         let running = sandbox.running_here(state)?;

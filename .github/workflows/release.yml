@@ -36,6 +36,9 @@ jobs:
             exit 1
           fi
 
+      - name: Check that the long tests have passed with this version
+        run: python3 -B cluster-tests/runner/check_release.py "${GITHUB_REF_NAME#v}"
+
       - name: Set up
         run: |
           # The checkout belongs to another user, and the build asks git for the commit.

@@ -1,7 +1,6 @@
 """The lint `subjects`: holds cluster-tests/subjects.toml against the tests that nextest lists."""
 
 import json
-import re
 import sys
 import tempfile
 from collections import Counter
@@ -11,18 +10,11 @@ from pathlib import Path
 from shell import read_output
 from table import ROOT, Table, read_table
 
-# The table has no record of a long run before this release.
-FIRST_RECORDED_RELEASE = "0.6.0"
-
 # A test, as the id of its binary and its name.
 Test = tuple[str, str]
 
 
-def parse_version(text: str) -> list[int]:
-    return [int(number) for number in text.split(".")]
-
-
-def find_wrong_entries(table: Table, last_release: str) -> Iterator[str]:
+def find_wrong_entries(table: Table) -> Iterator[str]:
     for subject in table.subjects:
         for name in {*subject.needs, *subject.short_needs, *subject.long_needs} - {*table.needs}:
             yield f"{subject.name}: there is no need {name}"
@@ -31,10 +23,6 @@ def find_wrong_entries(table: Table, last_release: str) -> Iterator[str]:
                 yield f"{subject.name}: the path {pattern} matches nothing"
         if subject.has_ordinary_form and not 1 <= len([*subject.short, *subject.short_steps]) <= 3:
             yield f"{subject.name}: a short list has one to three entries"
-        passed = subject.long_passed or FIRST_RECORDED_RELEASE
-        if parse_version(passed) < parse_version(last_release):
-            command = f"ops/test --long {subject.name}"
-            yield f"{subject.name}: run {command}, and write the version into long_passed"
 
 
 def find_wrong_filters(
@@ -79,20 +67,11 @@ def list_matches(filters: list[str]) -> tuple[dict[Test, bool], dict[str, set[Te
     return tests, matches
 
 
-def find_last_release() -> str:
-    """Looks up the version of `LAST_RELEASE` in the manual's table of releases."""
-    commit = read_output('echo "$LAST_RELEASE"').strip()
-    row = re.search(rf"^\| ([0-9.]+) \| {commit} ", (ROOT / "docs/upgrades.md").read_text(), re.M)
-    if row is None:
-        sys.exit(f"error: the releases of docs/upgrades.md lack the commit {commit}")
-    return row[1]
-
-
 def main() -> int:
     table = read_table()
     filters = [table.slow, *(s.tests for s in table.subjects)]
     filters += [need.only for need in table.needs.values()]
-    faults = [*find_wrong_entries(table, find_last_release())]
+    faults = [*find_wrong_entries(table)]
     faults += find_wrong_filters(table, *list_matches([text for text in filters if text]))
     for fault in faults:
         print(f"error: cluster-tests/subjects.toml: {fault}", file=sys.stderr)

@@ -3,6 +3,7 @@
 import unittest
 from dataclasses import replace
 
+from check_release import find_missing_long_runs
 from check_table import find_wrong_entries, find_wrong_filters
 from choose import Form, Record, build_plan, leave_out_unmet, order_subjects
 from main import UsageError, describe_omissions, parse_arguments
@@ -101,7 +102,7 @@ class Lint(unittest.TestCase):
 
     def test_sound_table_has_no_fault(self):
         self.assertEqual(self.find_faults([self.ONE, self.TWO], A={self.ONE}, B={self.TWO}), "")
-        self.assertEqual([*find_wrong_entries(TABLE, "0.6")], [])
+        self.assertEqual([*find_wrong_entries(TABLE)], [])
 
     def test_each_test_needs_one_subject(self):
         tests = [self.ONE, self.TWO, self.THREE]
@@ -114,11 +115,17 @@ class Lint(unittest.TestCase):
         self.assertIn("matches no test: B", faults)
         self.assertIn("b: two is not", faults)
 
-    def test_empty_short_list_and_old_long_run_are_faults(self):
-        table = replace(TABLE, subjects=[replace(A, short=[], long_passed="0.9.0")])
-        short, long = find_wrong_entries(table, "0.10")
-        self.assertIn("a short list has", short)
-        self.assertIn("ops/test --long a", long)
+    def test_empty_short_list_is_a_fault(self):
+        table = replace(TABLE, subjects=[replace(A, short=[], long_passed="0.1.0")])
+        (fault,) = find_wrong_entries(table)
+        self.assertIn("a short list has", fault)
+
+    def test_release_needs_a_long_run_of_each_subject_with_its_version(self):
+        for passed, count in [("", 1), ("0.9.0", 1), ("0.10.0", 0)]:
+            table = replace(TABLE, subjects=[replace(A, long_passed=passed)])
+            faults = [*find_missing_long_runs(table, "0.10.0")]
+            self.assertEqual(len(faults), count, passed)
+            self.assertTrue(all("ops/test --long a" in fault for fault in faults))
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::{EXIT_INVALID, stdout_of};
 use tidepool_cluster_tests::release::Release;
 
-use super::{FIFTH, LAST, run_line, upgrade_daemon};
+use super::{FIFTH, LAST, SIXTH, run_line, upgrade_daemon};
 use crate::groups::{ASK, create_group, describe_pair, run_in};
 
 /// The upgrade must not change the results of these.
@@ -71,6 +71,12 @@ fn check_volumes(host: &TestHost) {
 #[test]
 fn groups_and_volumes_of_the_last_release_open_whole() {
     check_groups_and_volumes(LAST);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn groups_and_volumes_of_the_sixth_release_open_whole() {
+    check_groups_and_volumes(SIXTH);
 }
 
 #[test]

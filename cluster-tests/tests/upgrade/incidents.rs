@@ -3,7 +3,7 @@
 use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::release::Release;
 
-use super::{LAST, read_recorded_turn, run_line, upgrade_daemon};
+use super::{LAST, SIXTH, read_recorded_turn, run_line, upgrade_daemon};
 use crate::incidents::{TRACE, list_incidents, list_told};
 use crate::masks::read_mask;
 
@@ -13,7 +13,17 @@ const EVENTS: &str = "events --kind incident.processes_lost";
 
 #[test]
 fn incidents_and_exit_codes_of_the_last_release_open_whole() {
-    let mut host = TestHost::of_release(&Release::find(LAST));
+    check_incidents(LAST);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn incidents_and_exit_codes_of_the_sixth_release_open_whole() {
+    check_incidents(SIXTH);
+}
+
+fn check_incidents(commit: &str) {
+    let mut host = TestHost::of_release(&Release::find(commit));
     for name in ["told", "untold"] {
         host.create(name);
         host.exec(name, TRACE);

@@ -9,6 +9,7 @@ mod healing;
 mod incidents;
 mod library;
 mod lifetimes;
+mod masks;
 mod microvm;
 mod model_servers;
 mod needs;
@@ -40,8 +41,10 @@ const THIRD: &str = "38169c27";
 const FOURTH: &str = "48473922";
 /// The release without incidents, model servers and spot hosts.
 const FIFTH: &str = "38eb4a7d";
+/// The release without masks, owners, rules for sleepers, and sums of quotas.
+const SIXTH: &str = "e81ee169";
 /// The newest release. Only the long run builds the others.
-pub(crate) const LAST: &str = "e81ee169";
+pub(crate) const LAST: &str = "9e7b7274";
 
 fn upgrade_daemon(host: &mut TestHost) {
     host.stop();
@@ -120,6 +123,12 @@ fn state_of_the_last_release_opens_whole_and_its_clients_work() {
 
 #[test]
 #[ignore = "builds another release: ops/test --long"]
+fn state_of_the_sixth_release_opens_whole_and_its_clients_work() {
+    check_state_and_clients(SIXTH, 0);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
 fn state_of_the_fifth_release_opens_whole_and_its_clients_work() {
     check_state_and_clients(FIFTH, 0);
 }
@@ -168,6 +177,12 @@ fn git_loses_the_setting_of_a_release_and_keeps_that_of_a_user() {
 
 #[test]
 #[ignore = "builds another release: ops/test --long"]
+fn guard_of_the_sixth_release_is_replaced() {
+    crate::failover::leases::check_replacements_of_the_guard(SIXTH);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
 fn guard_of_the_fifth_release_is_replaced() {
     crate::failover::leases::check_replacements_of_the_guard(FIFTH);
 }
@@ -182,6 +197,12 @@ fn guard_of_the_third_release_is_replaced() {
 #[test]
 fn host_of_the_last_release_restores_a_new_checkpoint_in_its_own_cgroup() {
     check_restore_of_a_new_checkpoint(LAST);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn host_of_the_sixth_release_restores_a_new_checkpoint_in_its_own_cgroup() {
+    check_restore_of_a_new_checkpoint(SIXTH);
 }
 
 #[test]

@@ -7,14 +7,24 @@ use tidepool_store_client::Client;
 
 use super::operator::Operator;
 use super::rows::run_as_member;
-use super::{LAST, run_line, upgrade_daemon};
+use super::{LAST, SIXTH, run_line, upgrade_daemon};
 
 const HOSTS: usize = 3;
 const QUOTA: usize = 2;
 
 #[test]
 fn quota_is_exact_on_each_host_of_a_mixed_cluster_and_after_its_upgrade() {
-    let release = Release::find(LAST);
+    check_quota(LAST);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn quota_of_the_sixth_release_moves_into_the_store_after_the_last_upgrade() {
+    check_quota(SIXTH);
+}
+
+fn check_quota(commit: &str) {
+    let release = Release::find(commit);
     let mut fleet = Fleet::of_release(HOSTS, &release);
     let team = format!("team create lab --image small --sandboxes {QUOTA}");
     run_line(fleet.host(0), &team);
@@ -43,7 +53,9 @@ fn quota_is_exact_on_each_host_of_a_mixed_cluster_and_after_its_upgrade() {
         create(&fleet, 0, name).json();
     }
     for i in 0..HOSTS {
-        assert!(list_open(&fleet).is_empty());
+        if commit == SIXTH {
+            assert!(list_open(&fleet).is_empty());
+        }
         upgrade_daemon(fleet.host_mut(i));
         fleet.wait_for_replicas(HOSTS as u64);
         replace(&fleet, i);

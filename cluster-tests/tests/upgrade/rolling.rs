@@ -10,7 +10,7 @@ use tidepool_cluster_tests::output::stdout_of;
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{CommandOutput, Fleet, is_long_run, wait_until};
 
-use super::{FIFTH, LAST, SECOND, upgrade_daemon};
+use super::{FIFTH, LAST, SECOND, SIXTH, upgrade_daemon};
 
 const HOSTS: usize = 3;
 /// In the short form, clients leave the CPU to other tests for this time after each turn.
@@ -79,6 +79,12 @@ fn replace_machine(fleet: &mut Fleet, i: usize, wait_for_turns: impl Fn()) {
 #[test]
 fn cluster_is_upgraded_host_by_host_and_no_turn_is_lost_or_doubled() {
     check_rolling_upgrade(LAST);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn cluster_of_the_sixth_release_is_upgraded_and_no_turn_is_lost_or_doubled() {
+    check_rolling_upgrade(SIXTH);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{CommandOutput, TestHost};
 use tidepool_proto::api::egress::SetSecret;
 
-use super::{FIFTH, FOURTH, LAST, run_line, upgrade_daemon};
+use super::{FIFTH, FOURTH, LAST, SIXTH, run_line, upgrade_daemon};
 
 const HOST: u64 = 1;
 const SERVER: u64 = 2;
@@ -82,6 +82,12 @@ fn write_ledger(host: &TestHost) {
 #[test]
 fn rows_and_sleepers_of_the_last_release_open_whole() {
     check_rows_and_sleepers(LAST, &["/v2/?time=2"]);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn rows_and_sleepers_of_the_sixth_release_open_whole() {
+    check_rows_and_sleepers(SIXTH, &["/v2/?time=2"]);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) const SANDBOXES: usize = 3;
 
 /// The commit of the older hosts in a mixed cluster.
-pub(crate) const MIXED_RELEASE: &str = "e81ee169";
+pub(crate) const MIXED_RELEASE: &str = "9e7b7274";
 /// The option with which three guests overfill a host.
 pub(crate) const SMALL_MEMORY: &str = "--total-memory=160MiB";
 /// The option with which each new sandbox of a place keeps its files in a volume of its own.

@@ -9,8 +9,11 @@ use tidepool_proto::api::store::{GcReport, RunGc};
 
 use super::{Result, failed};
 use crate::client::Client;
+use crate::error::ClientError;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A command starts its collection again after a change of the leader, until it has lost so many.
+const MAX_LOSSES: u32 = 10;
 const DEFAULT_GRACE_MS: u64 = 5 * 60 * 1000;
 
 /// Returns the report of the running or the last collection.
@@ -42,27 +45,32 @@ async fn run_collection<F>(store: &Client, is_dry: bool, start: impl Fn() -> F) 
 where
     F: Future<Output = Result<Vec<u8>>>,
 {
-    loop {
+    let mut losses = 0;
+    while losses < MAX_LOSSES {
         let started = parse_report(&start().await?)?;
-        let ended = wait_for_end(store, &started).await?;
-        if [&started, &ended]
-            .iter()
-            .all(|r| r.dry == is_dry && !r.automatic)
-        {
-            return Ok(ended);
+        let is_own = |report: &GcReport| report.dry == is_dry && !report.automatic;
+        match wait_for_end(store, &started).await? {
+            Some(ended) if is_own(&started) && is_own(&ended) => return Ok(ended),
+            Some(_) => {}
+            None => losses += u32::from(is_own(&started)),
         }
     }
+    let text = format!(
+        "the store's leader changed during {MAX_LOSSES} collections in a row; see `tidepool status`"
+    );
+    Err(ClientError::new(ErrorKind::Unavailable, text))
 }
 
-async fn wait_for_end(store: &Client, started: &GcReport) -> Result<GcReport> {
+/// Returns `None` if the leader tells of another collection, as a new leader does.
+async fn wait_for_end(store: &Client, started: &GcReport) -> Result<Option<GcReport>> {
     loop {
         let report = show_gc(store).await?;
-        if report.started_ms < started.started_ms {
-            let text = "the store's leader changed during the collection; run it again";
-            return Err(failed(text));
+        // The clocks of two leaders may differ, so a later start proves nothing.
+        if report.started_ms != started.started_ms {
+            return Ok(None);
         }
         if report.ended_ms != 0 {
-            return Ok(report);
+            return Ok(Some(report));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

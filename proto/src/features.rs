@@ -32,6 +32,8 @@ pub enum Feature {
     IdleExpiry,
     /// Reservations of teams that the store itself sums up.
     Reservations,
+    /// Ages by the agreed time, the last use of each resting sandbox, and the changes of rules.
+    LastUse,
 }
 
 impl Feature {
@@ -52,6 +54,7 @@ impl Feature {
         Feature::Mending,
         Feature::IdleExpiry,
         Feature::Reservations,
+        Feature::LastUse,
     ];
 
     /// Returns the name in messages and files. It never changes.
@@ -71,6 +74,7 @@ impl Feature {
             Feature::Mending => "mending",
             Feature::IdleExpiry => "idle-expiry",
             Feature::Reservations => "reservations",
+            Feature::LastUse => "last-use",
         }
     }
 

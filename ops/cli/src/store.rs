@@ -11,7 +11,7 @@ use tidepool_proto::api::space::SpaceReport;
 use tidepool_proto::api::store::*;
 use tidepool_proto::{ErrorKind, NodeId};
 use tidepool_startup::address::{Address, resolve_any};
-use tidepool_store_client::operator::{gc, nodes, plan, preview, retention};
+use tidepool_store_client::operator::{expiring, gc, nodes, plan, preview, retention};
 use tidepool_store_client::{self as store_client, ClientConfig, ClientError, ClientIdentity};
 
 use crate::client::Client;
@@ -177,6 +177,14 @@ impl Store {
         match self {
             Self::Host(host) => host.ask(&calls::list_rules()).await,
             Self::Direct(store) => Ok(retention::list_rules(store).await?),
+        }
+    }
+
+    pub(crate) async fn list_expiring(&self) -> Result<RuleList> {
+        let query = RuleQuery { expiring: true };
+        match self {
+            Self::Host(host) => host.ask(&calls::list_expiring()).await,
+            Self::Direct(store) => Ok(expiring::show_rules(store, &query).await?),
         }
     }
 

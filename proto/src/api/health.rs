@@ -122,6 +122,7 @@ pub enum ConditionKind {
     HostDegraded,
     EventsDelayed,
     WebhookFailing,
+    ClockWrong,
 }
 
 impl ConditionKind {
@@ -155,6 +156,7 @@ impl ConditionKind {
         Self::HostDegraded,
         Self::EventsDelayed,
         Self::WebhookFailing,
+        Self::ClockWrong,
     ];
 
     /// Returns the name in the API and in metrics. It never changes.
@@ -189,6 +191,7 @@ impl ConditionKind {
             Self::HostDegraded => "host_degraded",
             Self::EventsDelayed => "events_delayed",
             Self::WebhookFailing => "webhook_failing",
+            Self::ClockWrong => "clock_wrong",
         }
     }
 

@@ -88,22 +88,10 @@ pub struct RulePreview {
     pub affected: u64,
     /// The 20 of them that lose most.
     pub sandboxes: Vec<SandboxPreview>,
-    /// The sandboxes and images that the rules would let expire, by kind.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub expiring: Vec<ExpiryPreview>,
-}
-
-/// The things of one kind that retention rules let expire.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ExpiryPreview {
-    pub kind: super::space::UsageKind,
-    /// So many expire, unless they are used before their time has passed.
-    pub count: u64,
-    /// So many of them would be deleted at once. Absent for images, whose ages are not read.
+    /// The sandboxes and images that the rules would let expire, by kind. A host before 0.8 may
+    /// leave this field out, although some would expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub due: Option<u64>,
-    /// The names of at most 20 of them. The due ones come first.
-    pub names: Vec<String>,
+    pub expiring: Option<Vec<super::retention::ExpiryPreview>>,
 }
 
 /// The effect of retention on one sandbox.

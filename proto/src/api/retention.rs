@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
+use super::space::UsageKind;
 use crate::ids::{CheckpointId, DomainId, SandboxId, TurnNo};
 
 /// The sandboxes to which a rule applies.
@@ -87,6 +88,12 @@ impl Expiry {
         ]
     }
 
+    /// Lists the times of whole sandboxes and images.
+    pub fn list_whole_times(&self) -> [u64; 5] {
+        let [_turns, whole @ ..] = self.list_times().map(|(_, ms)| ms);
+        whole
+    }
+
     /// Returns whether sleeping sandboxes, snapshots or templates expire.
     pub fn has_idle_times(&self) -> bool {
         [self.sleeping_ms, self.snapshots_ms, self.templates_ms] != [0; 3]
@@ -120,6 +127,36 @@ pub struct RuleList {
     /// Grows with each change.
     pub version: u64,
     pub rules: Vec<Rule>,
+    /// The sandboxes and images that the rules let expire, by kind. Only present on request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expiring: Option<Vec<ExpiryPreview>>,
+}
+
+/// The things of one kind that retention rules let expire.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ExpiryPreview {
+    pub kind: UsageKind,
+    /// So many expire, unless they are used before their time has passed.
+    pub count: u64,
+    /// The time of so many has passed already. They go as soon as no pause holds them back. Absent
+    /// if the store does not tell the ages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub due: Option<u64>,
+    /// The time until the first of them goes, with all pauses. Absent if that time is unknown, as
+    /// while the clocks of the store do not agree.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_in_s: Option<u64>,
+    /// The names of at most 20 of them. The due ones come first.
+    pub names: Vec<String>,
+}
+
+/// The query of the list of rules.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct RuleQuery {
+    /// Also tells what the rules let expire, and when. That reads every sandbox.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub expiring: bool,
 }
 
 /// Sets or removes one rule. At most one of `sandbox`, `label`, `team` and `domain` narrows its

@@ -181,6 +181,22 @@ pub struct UpkeepStatus {
     pub collected_ms: u64,
     /// The end of the oldest among the nodes' last scrubs; 0 if a node had none.
     pub scrubbed_ms: u64,
+    /// Present while the expiry of whole sandboxes and images is paused.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expiry_pause: Option<ExpiryPause>,
+}
+
+/// A time in which retention rules hold back the deletion of whole sandboxes and images.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct ExpiryPause {
+    /// `outage`, `clock_jump`, `rule_change`, `no_agreed_time` or `upgrade`. A change of the rules
+    /// holds back only the deletions that it has brought forward.
+    pub cause: String,
+    /// The time until the pause has ended for all rules. Absent if the pause lasts as long as its
+    /// cause.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ends_in_s: Option<u64>,
 }
 
 /// The response of one store node to a request for its upkeep.
@@ -190,6 +206,10 @@ pub struct UpkeepReport {
     pub status: UpkeepStatus,
     /// A rule removes whole sandboxes.
     pub expires_sandboxes: bool,
+    /// A rule removes images.
+    pub expires_images: bool,
+    /// The time that the clocks of the store agree on.
+    pub agreed_ms: Option<u64>,
     /// Problems that need a person, one sentence each.
     pub warnings: Vec<String>,
     /// The same with their kinds.
@@ -223,6 +243,13 @@ impl UpkeepReport {
         own.manual_rules = own.manual_rules.max(theirs.manual_rules);
         own.collected_ms = own.collected_ms.max(theirs.collected_ms);
         own.scrubbed_ms = own.scrubbed_ms.min(theirs.scrubbed_ms);
+        let pauses = own
+            .expiry_pause
+            .take()
+            .into_iter()
+            .chain(theirs.expiry_pause);
+        own.expiry_pause = pauses.max_by_key(|pause| pause.ends_in_s.unwrap_or(u64::MAX));
+        self.expires_images |= other.expires_images;
         self.expires_sandboxes |= other.expires_sandboxes;
         for warning in other.warnings {
             if !self.warnings.contains(&warning) {

@@ -766,6 +766,11 @@ pub fn list_rules() -> Call<RuleList> {
     get(&["retention", "rules"]).document()
 }
 
+pub fn list_expiring() -> Call<RuleList> {
+    let query = RuleQuery { expiring: true };
+    get(&["retention", "rules"]).query(&query).document()
+}
+
 pub fn set_rule(request: &SetRule) -> Call<RuleList> {
     post(&["retention", "rules"]).json(request).document()
 }

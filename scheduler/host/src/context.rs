@@ -24,6 +24,7 @@ use crate::state::lease::{FreezerLock, HostLease};
 use crate::state::limits::Limits;
 use crate::state::room::Room;
 use crate::state::state_dir::StateDir;
+use crate::store::store_clock::StoreClock;
 use crate::store::transfer::Store;
 use crate::teams::Teams;
 
@@ -31,6 +32,7 @@ const LEASE_POLL: Duration = Duration::from_millis(10);
 
 /// Shared by all sandboxes of a host.
 pub struct HostContext {
+    pub(crate) store_clock: StoreClock,
     pub config: Config,
     pub(crate) engine: Arc<Engine>,
     pub(crate) models: ModelAccess,

@@ -60,5 +60,5 @@ pub use connection::tls::tls_config;
 pub use connection::{frame, transport};
 pub use error::ClientError;
 pub use identity::{ClientIdentity, IdentityError};
-pub use records::{Commit, Pinned, PutStats, SandboxRecord, StoreStatus};
+pub use records::{Commit, ExpiryFacts, Pinned, PutStats, SandboxRecord, StoreStatus};
 pub use routing::own_node::{OwnNode, OwnPut};

@@ -1,8 +1,13 @@
 //! Parameters and results of calls.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use tidepool_proto::wire::{self, WireError, response};
 use tidepool_proto::{CheckpointId, ChunkName, Epoch, GcRound, SandboxId, SessionId, TurnNo};
+use tidepool_store_state_machine::agreed_time::AgreedTime;
+use tidepool_store_state_machine::rule_changes::RuleChanges;
 
 use crate::error::ClientError;
 
@@ -136,4 +141,17 @@ fn checkpoint_id(bytes: &Bytes) -> Result<Option<CheckpointId>, WireError> {
         bytes,
         "a checkpoint id has 32 bytes",
     )?)))
+}
+
+/// The facts, beside the rules and the sandboxes, from which the times of deletions follow.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ExpiryFacts {
+    /// `None` while nothing can expire, because the clocks do not agree or an upgrade is under way.
+    pub time: Option<AgreedTime>,
+    pub changes: RuleChanges,
+    /// The images that only sealed records name.
+    pub named_images: BTreeSet<String>,
+    /// The time since which each image is known to be unused.
+    pub image_marks: BTreeMap<String, u64>,
 }

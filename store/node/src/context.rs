@@ -1,6 +1,5 @@
 //! The parts of a running node that requests and background tasks work with.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -8,6 +7,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tidepool_basics::tasks;
 use tidepool_proto::cluster::NodeInfo;
+use tidepool_proto::features::Feature;
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{DomainId, ErrorKind, GcRound, GroupId, NodeId};
 use tidepool_store_client::Client;
@@ -17,10 +17,12 @@ use tidepool_store_state_machine::leases::Leases;
 use tidepool_store_state_machine::{Command, GcState, KvRead, ReadError, Reply, ShardStats, keys};
 
 use crate::clock::Clock;
+use crate::cluster_time::ClusterTime;
 use crate::maintenance::free_space::FreeSpace;
 use crate::membership::host_news::HostNews;
 use crate::membership::moved_nodes::MovedNodes;
 use crate::membership::pki::Pki;
+use crate::named_images::NamedImages;
 use crate::replication::driver::{DriverError, DriverHandle, await_reply};
 use crate::replication::peers::Peers;
 use crate::request_error::RequestError;
@@ -63,13 +65,13 @@ pub(crate) struct NodeContext {
     /// Held from the check of a host's registration until its commit.
     pub(crate) registering: tokio::sync::Mutex<()>,
     pub(crate) host_news: HostNews,
-    /// Images that hosts have read here since automatic retention last looked.
-    pub(crate) read_images: Mutex<HashSet<String>>,
+    pub(crate) named_images: NamedImages,
     pub(crate) sandbox_changes: SandboxChanges,
     pub(crate) sandbox_counts: SandboxCounts,
     /// The events of this node, until they are in the log.
     pub(crate) events: EventQueue,
     pub(crate) clock: Clock,
+    pub(crate) time: ClusterTime,
 }
 
 /// The state of a group on this node.
@@ -229,12 +231,16 @@ impl NodeContext {
         }
     }
 
-    /// Proposes a command to a group that this node leads. The driver sets the command's time.
+    /// Proposes a command to a group that this node leads. The driver sets the command's time, but
+    /// ages take the agreed time.
     pub(crate) async fn propose_here(
         &self,
         group: GroupId,
-        command: Command,
+        mut command: Command,
     ) -> Result<Reply, RequestError> {
+        if command.writes_age() && self.features.is_agreed(Feature::LastUse) {
+            command = command.stamp(self.time.read_stamp_ms());
+        }
         Ok(await_reply(self.driver.propose(group, command)).await?)
     }
 

@@ -62,12 +62,14 @@
 
 mod api;
 mod clock;
+mod cluster_time;
 mod config;
 mod context;
 mod error;
 mod maintenance;
 mod membership;
 pub mod monitor;
+mod named_images;
 mod node;
 mod own_bodies;
 mod refounding;

@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 
 use crate::api::{Api, events};
 use crate::clock::Clock;
+use crate::cluster_time::ClusterTime;
 use crate::config::NodeConfig;
 use crate::context::NodeContext;
 use crate::error::StoreError;
@@ -31,6 +32,7 @@ use crate::maintenance::scrub::Scrubber;
 use crate::maintenance::upkeep::Upkeep;
 use crate::maintenance::{departed_groups, expired_sessions, splits};
 use crate::membership::caller::Role;
+use crate::membership::clocks;
 use crate::membership::clones::check_original_is_gone;
 use crate::membership::identity::Identity;
 use crate::membership::issued::{self, CertificateOrder};
@@ -115,6 +117,7 @@ impl Node {
         let opening = cfg.clone();
         let data = run_blocking(move || DataDir::open(&opening)).await?;
         check_original_is_gone(&cfg, data.identity.node, &data.db, &data.pki).await?;
+        let time = ClusterTime::load(&cfg.data_dir)?;
         let (db, bodies_dir) = (data.db.clone(), cfg.data_dir.join("bodies"));
         let options = SegmentOptions::for_disk(files::read_disk_size(&cfg.data_dir));
         let segments = run_blocking(move || Segments::open(db, &bodies_dir, options)).await?;
@@ -161,11 +164,12 @@ impl Node {
             host_news: Default::default(),
             moved_nodes: Default::default(),
             is_removed: Default::default(),
-            read_images: Mutex::default(),
+            named_images: Default::default(),
             sandbox_changes: changes,
             sandbox_counts: Default::default(),
             events: Default::default(),
             clock: Clock,
+            time,
         });
         load_quarantined(&context)?;
         let revoked = context.revocations.reload(&context.db);
@@ -576,6 +580,7 @@ fn spawn_tasks(
     tasks.spawn(removal::run(context.clone(), cfg.peers.clone()));
     tasks.spawn(issued::follow_revocations(context.clone()));
     tasks.spawn(features::run(context.clone()));
+    tasks.spawn(clocks::run(context.clone()));
     tasks.spawn(supervisor::run(context.clone()));
     tasks.spawn(expired_sessions::run(context.clone()));
     tasks.spawn(departed_groups::run(context.clone()));

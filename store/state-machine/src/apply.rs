@@ -8,7 +8,7 @@ use crate::command::{Command, op::Op};
 use crate::handlers::certificates::{forget_certificate, put_certificate};
 use crate::handlers::{
     HandlerResult, assignments, checkpoints, chunks, dead_nodes, events, expiry, gc, hosts, images,
-    imports, names, nodes, reservations, retention_rules, rows, sandboxes, splits,
+    imports, names, nodes, reservations, retention_rules, rows, sandboxes, splits, stamps,
 };
 use crate::kv::{KvRead, Write};
 use crate::refusal::Refusal;
@@ -101,6 +101,8 @@ fn run_handler(kind: GroupKind, state: &dyn KvRead, command: &Command) -> Handle
         (Shard, Op::ExpireTombstones(c)) => expiry::expire_tombstones(state, c),
         (Meta, Op::MarkImage(c)) => expiry::mark_image(state, c, now_ms),
         (Meta, Op::ExpireImage(c)) => expiry::expire_image(state, c),
+        (Shard, Op::Stamped(c)) => stamps::stamp_in_shard(state, c, scope),
+        (Meta, Op::Stamped(c)) => stamps::stamp_in_meta(state, c),
 
         (Meta, Op::StartRound(c)) => gc::start_round(state, c),
         (Meta, Op::ReportGc(c)) => gc::save_report(state, c),

@@ -30,6 +30,33 @@ impl Command {
         Self { domain, ..self }
     }
 
+    /// Returns whether the command writes down a time from which a retention rule counts.
+    pub fn writes_age(&self) -> bool {
+        use op::Op::*;
+        match &self.op {
+            Some(MarkTurn(_) | MarkRound(_) | MarkStopped(_) | MarkAsleep(_) | MarkUse(_)) => true,
+            Some(SetRetentionRules(_) | MarkRules(_)) => true,
+            Some(MarkImage(mark)) => !mark.forget,
+            _ => false,
+        }
+    }
+
+    /// Gives such a command the agreed time, or `None` while the clocks do not agree.
+    pub fn stamp(self, agreed_ms: Option<u64>) -> Self {
+        let inner = Self {
+            op: self.op,
+            ..Self::default()
+        };
+        let stamped = op::Stamped {
+            agreed_ms,
+            command: Some(Box::new(inner)),
+        };
+        Self {
+            op: Some(op::Op::Stamped(Box::new(stamped))),
+            ..self
+        }
+    }
+
     /// Returns the domains that the command may touch.
     pub(crate) fn scope(&self) -> Result<DomainScope, Refusal> {
         if self.domain.is_empty() {

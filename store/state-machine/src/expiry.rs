@@ -6,11 +6,15 @@
 //! The leader of a group decides with these functions, and `handlers::expiry` carries it out.
 
 use tidepool_proto::codec::{Reader, Writer};
-use tidepool_proto::{Epoch, SandboxId, TurnNo};
+use tidepool_proto::{DomainId, Epoch, SandboxId, TurnNo};
 
+use crate::agreed_time::AgreedTime;
+use crate::deadline::Lifetimes;
 use crate::keys;
 use crate::kv::{KvRead, ReadError};
 use crate::records::{ManifestRow, SandboxState};
+use crate::retention::{RetentionRules, includes_images};
+use crate::rule_changes::RuleChanges;
 
 const VERSION: u8 = 1;
 /// Marks are this many to a lifetime, so things expire at most a sixteenth late.
@@ -36,7 +40,7 @@ pub struct Stop {
 }
 
 /// The marks of one counter, oldest first: the turns of a sandbox, or the rounds of a shard. An
-/// image has one mark, for its last use.
+/// image has one mark, for the end of its last use, and none while it is in use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ages {
     pub marks: Vec<AgeMark>,
@@ -44,12 +48,66 @@ pub struct Ages {
     pub stop: Option<Stop>,
 }
 
-/// The next step for an image whose rule lets it expire.
+/// The next step for an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ImageStep {
     Wait,
-    MarkUsed,
-    Expire { used_ms: u64 },
+    /// Deletes its mark, because the image is in use, or no rule watches it.
+    Forget,
+    /// Begins its time.
+    MarkUnused,
+    Expire {
+        used_ms: u64,
+    },
+}
+
+/// The knowledge about the sandboxes that were made from an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ImageUse {
+    Used,
+    /// No sandbox had the image so long ago.
+    Unused {
+        ago_ms: u64,
+    },
+    Unknown,
+}
+
+/// The lifetimes of the images of one domain.
+#[derive(Debug, Clone)]
+pub struct ImageLifetimes(Lifetimes);
+
+impl ImageLifetimes {
+    pub fn find(domain: &DomainId, rules: &RetentionRules, changes: &RuleChanges) -> Self {
+        let matches = |scope: &_| includes_images(scope, domain);
+        Self(changes.find_lifetimes(rules, matches, |expire| expire.images_ms))
+    }
+
+    /// Returns the time until an unused image with this mark goes, or `None` if it stays.
+    pub fn find_wait_ms(&self, mark_ms: Option<u64>, time: &AgreedTime) -> Option<u64> {
+        // A sandbox that comes and goes right after the mark leaves no other trace.
+        let slack_ms = self.0.present_ms / MARKS_PER_LIFETIME;
+        let used_ms = mark_ms.map(|ms| ms.saturating_add(slack_ms));
+        self.0.find_wait_ms(used_ms, time)
+    }
+
+    /// Decides about an image. `time` is `None` while the clocks do not agree.
+    pub fn plan_step(&self, ages: &Ages, usage: ImageUse, time: Option<&AgreedTime>) -> ImageStep {
+        let mark_ms = ages.marks.last().map(|mark| mark.at_ms);
+        if self.0.present_ms == 0 || usage == ImageUse::Used {
+            return mark_ms.map_or(ImageStep::Wait, |_| ImageStep::Forget);
+        }
+        let (ImageUse::Unused { ago_ms }, Some(time)) = (usage, time) else {
+            return ImageStep::Wait;
+        };
+        let Some(used_ms) = mark_ms else {
+            return ImageStep::MarkUnused;
+        };
+        // The image must have been due already when no sandbox had it.
+        match self.find_wait_ms(Some(used_ms.saturating_add(ago_ms)), time) {
+            Some(0) => ImageStep::Expire { used_ms },
+            _ => ImageStep::Wait,
+        }
+    }
 }
 
 impl Ages {
@@ -120,25 +178,6 @@ impl Ages {
     pub fn find_stop_time(&self, sandbox: &SandboxState) -> Option<u64> {
         let holds = |stop: &Stop| (stop.epoch, stop.turns) == (sandbox.epoch, sandbox.turns);
         self.stop.filter(holds).map(|stop| stop.at_ms)
-    }
-
-    /// Decides about an image. `is_used` tells of any use since its mark.
-    pub fn plan_image(&self, is_used: bool, lifetime_ms: u64, now_ms: u64) -> ImageStep {
-        let Some(used_ms) = self.marks.last().map(|mark| mark.at_ms) else {
-            return ImageStep::MarkUsed;
-        };
-        let (age, spacing) = (
-            now_ms.saturating_sub(used_ms),
-            lifetime_ms / MARKS_PER_LIFETIME,
-        );
-        if is_used && age >= spacing {
-            return ImageStep::MarkUsed;
-        }
-        // A use within `spacing` after the mark has left no mark of its own.
-        if !is_used && age >= lifetime_ms.saturating_add(spacing) {
-            return ImageStep::Expire { used_ms };
-        }
-        ImageStep::Wait
     }
 }
 

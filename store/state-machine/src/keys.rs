@@ -208,6 +208,17 @@ pub fn idle_ages(id: &SandboxId) -> Vec<u8> {
     key(Table::Ages, &[b"z", &id.0])
 }
 
+/// → the end of the last use of a resting sandbox. A row without a mark tells of a use that has no
+/// time yet.
+pub fn use_ages(id: &SandboxId) -> Vec<u8> {
+    key(Table::Ages, &[b"u", &id.0])
+}
+
+/// → [`crate::rule_changes::RuleChanges`].
+pub fn rule_changes() -> Vec<u8> {
+    key(Table::Ages, &[b"p"])
+}
+
 pub fn image_ages(name: &str) -> Vec<u8> {
     key(Table::Ages, &[b"i", name.as_bytes()])
 }

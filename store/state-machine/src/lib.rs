@@ -11,6 +11,7 @@
 //! - `handlers`: one function for each command;
 //! - [`mending`], [`placement`], [`retention`], [`expiry`], [`supervisor`], [`ShardMap`]: pure
 //!   decisions;
+//! - [`rule_changes`], [`deadline`], [`agreed_time`], [`lone_clock`]: the time of a deletion;
 //! - [`leases`], [`failover`], `pace`, [`loads`], `host_choice`: the hosts of sandboxes, for the
 //!   supervisor;
 //! - [`Command`], [`DomainScope`], [`Reply`], [`Refusal`]: the vocabulary;
@@ -60,12 +61,14 @@
 //! assert!(matches!(refused, Ok(Reply::TakenBy(_))));
 //! ```
 
+pub mod agreed_time;
 mod apply;
 mod balance;
 pub mod bugs;
 pub mod capacity;
 mod cluster;
 mod command;
+pub mod deadline;
 mod domain_scope;
 pub mod expiry;
 pub mod failover;
@@ -77,6 +80,7 @@ mod kv;
 mod layout;
 pub mod leases;
 pub mod loads;
+pub mod lone_clock;
 pub mod mending;
 mod pace;
 pub mod placement;
@@ -85,6 +89,7 @@ mod refusal;
 mod reply;
 pub mod rest;
 pub mod retention;
+pub mod rule_changes;
 mod shard;
 pub mod supervisor;
 

@@ -1,4 +1,4 @@
-//! The states in which a rule can let a whole sandbox expire, and the time at which it is due.
+//! The states in which a rule can let a whole sandbox expire, and the time from which that counts.
 //!
 //! The leader of a shard decides with [`Rest`], and `handlers::expiry` checks the decision again.
 //! Collections and the preview of a rule use it too. See `docs/design/26-upkeep.md`.
@@ -8,13 +8,16 @@ use tidepool_proto::api::retention::Expiry;
 use tidepool_proto::api::space::UsageKind;
 use tidepool_proto::wire::response;
 
+use crate::deadline::Lifetimes;
 use crate::expiry::{Ages, MARKS_PER_LIFETIME};
 use crate::keys;
 use crate::kv::{KvRead, ReadError};
 use crate::records::SandboxState;
+use crate::retention::{RetentionRules, SandboxHistory};
+use crate::rule_changes::RuleChanges;
 
 /// The longest time for which one use counts as lasting.
-const MAX_USE_MS: u64 = 60_000;
+const MAX_USE_MS: u64 = 5000;
 /// The kinds in the order of their codes in messages, which begin with 1.
 const KINDS: [UsageKind; 4] = [
     UsageKind::Stopped,
@@ -27,13 +30,29 @@ const KINDS: [UsageKind; 4] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rest {
     pub kind: UsageKind,
-    /// The time of its stop or of its sleep, or the end of its last noted use.
+    /// The time of its stop or of its sleep, or the end of a later use. `None` if that use has no
+    /// time yet.
     pub since_ms: Option<u64>,
 }
 
 impl Rest {
     /// Returns `None` for a sandbox that may be running.
     pub fn load(
+        state: &dyn KvRead,
+        id: &SandboxId,
+        sandbox: &SandboxState,
+    ) -> Result<Option<Self>, ReadError> {
+        let Some(mut rest) = Self::load_start(state, id, sandbox)? else {
+            return Ok(None);
+        };
+        if let Some(row) = state.get(&keys::use_ages(id))? {
+            let used = Ages::decode(&row)?.marks.pop();
+            rest.since_ms = used.map(|mark| mark.at_ms.max(rest.since_ms.unwrap_or(0)));
+        }
+        Ok(Some(rest))
+    }
+
+    fn load_start(
         state: &dyn KvRead,
         id: &SandboxId,
         sandbox: &SandboxState,
@@ -70,18 +89,28 @@ impl Rest {
 
     /// Returns for how long a use at this time counts as lasting, or `None` if it needs no note.
     /// The note holds that time, so that a later and shorter rule knows of the uses without a note.
-    pub fn plan_use(&self, expire: &Expiry, now_ms: u64) -> Option<u64> {
-        let is_of_gateway = matches!(self.kind, UsageKind::Snapshots | UsageKind::Templates);
+    /// `now_ms` is `None` while the clocks do not agree.
+    pub fn plan_use(&self, expire: &Expiry, now_ms: Option<u64>) -> Option<u64> {
         let lasts_ms = match self.find_lifetime_ms(expire) {
             0 => MAX_USE_MS,
             lifetime_ms => (lifetime_ms / MARKS_PER_LIFETIME).min(MAX_USE_MS),
         };
-        (is_of_gateway && self.since_ms.is_none_or(|end_ms| end_ms < now_ms)).then_some(lasts_ms)
+        let is_noted = match (self.since_ms, now_ms) {
+            (Some(end_ms), Some(now_ms)) => end_ms >= now_ms,
+            (None, None) => true,
+            _ => false,
+        };
+        (!is_noted).then_some(lasts_ms)
     }
 
-    pub fn is_due(&self, expire: &Expiry, now_ms: u64) -> bool {
-        let age_ms = self.since_ms.map_or(0, |ms| now_ms.saturating_sub(ms));
-        (1..=age_ms).contains(&self.find_lifetime_ms(expire))
+    pub fn find_lifetimes(
+        &self,
+        sandbox: &SandboxHistory,
+        rules: &RetentionRules,
+        changes: &RuleChanges,
+    ) -> Lifetimes {
+        let select = |expire: &Expiry| self.find_lifetime_ms(expire);
+        changes.find_lifetimes(rules, |scope| sandbox.is_within(scope), select)
     }
 
     pub fn to_message(self) -> response::Rest {
@@ -120,17 +149,14 @@ mod tests {
             snapshots_ms: 1600,
             ..Expiry::default()
         };
-        let due = |kind, now_ms| rest(kind).is_due(&expire, now_ms);
-        assert_eq!(
-            KINDS.map(|kind| due(kind, u64::MAX)),
-            [false, false, true, false]
-        );
+        let lifetimes = KINDS.map(|kind| rest(kind).find_lifetime_ms(&expire));
+        assert_eq!(lifetimes, [0, 0, 1600, 0]);
         let snapshot = rest(UsageKind::Snapshots);
-        assert!(!snapshot.is_due(&expire, 2599) && snapshot.is_due(&expire, 2600));
-        assert_eq!(snapshot.plan_use(&expire, 1000), None);
-        assert_eq!(snapshot.plan_use(&expire, 1001), Some(100));
+        assert_eq!(snapshot.plan_use(&expire, Some(1000)), None);
+        assert_eq!(snapshot.plan_use(&expire, Some(1001)), Some(100));
+        assert_eq!(snapshot.plan_use(&expire, None), Some(100));
         assert_eq!(
-            snapshot.plan_use(&Expiry::default(), 1001),
+            snapshot.plan_use(&Expiry::default(), Some(1001)),
             Some(MAX_USE_MS)
         );
         assert_eq!(Rest::from_message(snapshot.to_message()), Some(snapshot));

@@ -59,26 +59,7 @@ impl RetentionRules {
         w.varint(self.version);
         w.varint(self.rules.len() as u64);
         for rule in &self.rules {
-            match &rule.scope {
-                Scope::All => w.u8(0),
-                Scope::Domain(domain) => {
-                    w.u8(1);
-                    w.bytes(domain.as_str().as_bytes());
-                }
-                Scope::Label { key, value } => {
-                    w.u8(2);
-                    w.bytes(key.as_bytes());
-                    w.bytes(value.as_bytes());
-                }
-                Scope::Sandbox(id) => {
-                    w.u8(3);
-                    w.raw(&id.0);
-                }
-                Scope::Team(team) => {
-                    w.u8(4);
-                    w.bytes(team.as_bytes());
-                }
-            }
+            write_scope(&mut w, &rule.scope);
             let k = &rule.keep;
             for n in [k.last, k.hourly, k.daily, k.weekly] {
                 w.varint(u64::from(n));
@@ -109,23 +90,7 @@ impl RetentionRules {
         let version = r.varint()?;
         let mut rules: Vec<Rule> = Vec::new();
         for _ in 0..r.count(MAX_RULES, MIN_RULE_BYTES)? {
-            let scope = match r.u8()? {
-                0 => Scope::All,
-                1 => {
-                    let text = r.text(MAX_DOMAIN)?;
-                    let domain = text.parse();
-                    Scope::Domain(
-                        domain.map_err(|_| r.invalid(format!("invalid domain {text:?}")))?,
-                    )
-                }
-                2 => Scope::Label {
-                    key: r.text(MAX_LABEL)?,
-                    value: r.text(MAX_LABEL)?,
-                },
-                3 => Scope::Sandbox(SandboxId(r.array()?)),
-                4 => Scope::Team(r.text(MAX_TEAM_BYTES)?),
-                v => return Err(r.invalid(format!("unknown scope {v}")).into()),
-            };
+            let scope = read_scope(&mut r)?;
             let keep = Keep {
                 last: r.varint_u32()?,
                 hourly: r.varint_u32()?,
@@ -188,31 +153,83 @@ impl RetentionRules {
 
     /// Returns the time after which unused images of a domain expire; 0 for never.
     pub fn find_image_expiry(&self, domain: &DomainId) -> u64 {
-        let find = |scope: Scope| self.rules.iter().find(|rule| rule.scope == scope);
-        let rule = find(Scope::Domain(domain.clone())).or_else(|| find(Scope::All));
+        let rule = self.find_narrowest(|scope| includes_images(scope, domain));
         rule.map_or(0, |rule| rule.expire.images_ms)
     }
 
     /// Returns the rule with the narrowest scope that matches a sandbox. If several labels match,
     /// the first by key decides.
     pub fn find_rule(&self, sandbox: &SandboxHistory) -> Option<&Rule> {
-        let matches = |scope: &Scope| match scope {
-            Scope::All => true,
-            Scope::Domain(domain) => sandbox.domain.as_ref() == Some(domain),
-            Scope::Label { key, value } => sandbox.labels.get(key) == Some(value),
-            Scope::Sandbox(id) => sandbox.id == *id,
-            Scope::Team(team) => find_team(&sandbox.name) == Some(team.as_str()),
-        };
-        let width = |scope: &Scope| match scope {
-            Scope::Sandbox(_) => 0,
-            Scope::Label { .. } => 1,
-            Scope::Team(_) => 2,
-            Scope::Domain(_) => 3,
-            Scope::All => 4,
-        };
-        let matching = self.rules.iter().filter(|r| matches(&r.scope));
-        matching.min_by_key(|r| width(&r.scope))
+        self.find_narrowest(|scope| sandbox.is_within(scope))
     }
+
+    fn find_narrowest(&self, matches: impl Fn(&Scope) -> bool) -> Option<&Rule> {
+        let matching = self.rules.iter().filter(|rule| matches(&rule.scope));
+        matching.min_by_key(|rule| rank_scope(&rule.scope))
+    }
+
+    /// Returns the longest time after which any whole sandbox or image expires; 0 if none does.
+    pub fn find_longest_whole_time(&self) -> u64 {
+        let times = self.rules.iter().flat_map(|r| r.expire.list_whole_times());
+        times.max().unwrap_or(0)
+    }
+}
+
+/// Returns whether the rule of a scope decides about the images of a domain.
+pub(crate) fn includes_images(scope: &Scope, domain: &DomainId) -> bool {
+    matches!(scope, Scope::All) || matches!(scope, Scope::Domain(own) if own == domain)
+}
+
+/// A narrower scope has a lower rank.
+pub(crate) fn rank_scope(scope: &Scope) -> u8 {
+    match scope {
+        Scope::Sandbox(_) => 0,
+        Scope::Label { .. } => 1,
+        Scope::Team(_) => 2,
+        Scope::Domain(_) => 3,
+        Scope::All => 4,
+    }
+}
+
+pub(crate) fn write_scope(w: &mut Writer, scope: &Scope) {
+    match scope {
+        Scope::All => w.u8(0),
+        Scope::Domain(domain) => {
+            w.u8(1);
+            w.bytes(domain.as_str().as_bytes());
+        }
+        Scope::Label { key, value } => {
+            w.u8(2);
+            w.bytes(key.as_bytes());
+            w.bytes(value.as_bytes());
+        }
+        Scope::Sandbox(id) => {
+            w.u8(3);
+            w.raw(&id.0);
+        }
+        Scope::Team(team) => {
+            w.u8(4);
+            w.bytes(team.as_bytes());
+        }
+    }
+}
+
+pub(crate) fn read_scope(r: &mut Reader<'_>) -> Result<Scope, FormatError> {
+    Ok(match r.u8()? {
+        0 => Scope::All,
+        1 => {
+            let text = r.text(MAX_DOMAIN)?;
+            let domain = text.parse();
+            Scope::Domain(domain.map_err(|_| r.invalid(format!("invalid domain {text:?}")))?)
+        }
+        2 => Scope::Label {
+            key: r.text(MAX_LABEL)?,
+            value: r.text(MAX_LABEL)?,
+        },
+        3 => Scope::Sandbox(SandboxId(r.array()?)),
+        4 => Scope::Team(r.text(MAX_TEAM_BYTES)?),
+        v => return Err(r.invalid(format!("unknown scope {v}"))),
+    })
 }
 
 fn read_expiry(r: &mut Reader<'_>, format: u8) -> Result<Expiry, FormatError> {
@@ -278,6 +295,18 @@ pub struct SandboxHistory {
     pub head: Option<CheckpointId>,
     /// In the order of their turns, without removed ones.
     pub checkpoints: Vec<Checkpoint>,
+}
+
+impl SandboxHistory {
+    pub fn is_within(&self, scope: &Scope) -> bool {
+        match scope {
+            Scope::All => true,
+            Scope::Domain(domain) => self.domain.as_ref() == Some(domain),
+            Scope::Label { key, value } => self.labels.get(key) == Some(value),
+            Scope::Sandbox(id) => self.id == *id,
+            Scope::Team(team) => find_team(&self.name) == Some(team.as_str()),
+        }
+    }
 }
 
 /// One checkpoint of a [`SandboxHistory`].

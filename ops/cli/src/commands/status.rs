@@ -3,7 +3,7 @@
 use clap::{Args, ValueEnum};
 use tidepool_host_client::calls;
 use tidepool_proto::api::health::{Condition, HealthState, Severity};
-use tidepool_proto::api::store::UpkeepStatus;
+use tidepool_proto::api::store::{ExpiryPause, UpkeepStatus};
 use tidepool_proto::api::{HostMemory, HostStatus};
 
 use crate::client::Client;
@@ -107,6 +107,21 @@ fn describe_upkeep(upkeep: &UpkeepStatus) -> String {
     )
 }
 
+fn describe_pause(pause: &ExpiryPause) -> String {
+    let cause = match pause.cause.as_str() {
+        "outage" => "after a start or an outage of the store".to_owned(),
+        "clock_jump" => "after a jump of the clock".to_owned(),
+        "rule_change" => "for what a changed rule makes due sooner".to_owned(),
+        "no_agreed_time" => "until most store nodes respond with the same time".to_owned(),
+        "upgrade" => "until all store nodes are upgraded".to_owned(),
+        other => format!("({})", human::escape(other)),
+    };
+    match pause.ends_in_s {
+        Some(seconds) => format!("paused {cause}; {} are left", human::duration(seconds)),
+        None => format!("paused {cause}"),
+    }
+}
+
 fn describe(s: &HostStatus) -> String {
     let tool = |version: &Option<String>| {
         version
@@ -170,6 +185,13 @@ fn describe(s: &HostStatus) -> String {
                 .upkeep
                 .as_ref()
                 .map(describe_upkeep)
+                .unwrap_or_default(),
+        ),
+        (
+            "expiry",
+            (store.upkeep.as_ref())
+                .and_then(|upkeep| upkeep.expiry_pause.as_ref())
+                .map(describe_pause)
                 .unwrap_or_default(),
         ),
         (

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{DefaultBodyLimit, Path, State};
+use axum::extract::{DefaultBodyLimit, Path, Query, State};
 use axum::response::Response;
 use tidepool_basics::tasks;
 use tidepool_host_client::MAX_DOCUMENT;
@@ -14,7 +14,7 @@ use tidepool_proto::api::retention::*;
 use tidepool_proto::api::space::SpaceReport;
 use tidepool_proto::api::store::*;
 use tidepool_proto::api::{EmptyResult, Event};
-use tidepool_store_client::operator::{gc, nodes, plan, preview, retention};
+use tidepool_store_client::operator::{expiring, gc, nodes, plan, preview, retention};
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt};
 use utoipa_axum::routes;
 
@@ -189,11 +189,14 @@ async fn run_gc(
 /// Lists the retention rules.
 #[utoipa::path(
     get, path = "/v1/retention/rules", tag = "retention",
-    responses((status = 200, body = RuleList)),
+    params(RuleQuery), responses((status = 200, body = RuleList)),
 )]
-async fn list_rules(State(daemon): WithDaemon) -> Result<Json<RuleList>> {
+async fn list_rules(
+    State(daemon): WithDaemon,
+    Query(query): Query<RuleQuery>,
+) -> Result<Json<RuleList>> {
     let store = daemon.require_operator()?;
-    Ok(Json(retention::list_rules(store).await?))
+    Ok(Json(expiring::show_rules(store, &query).await?))
 }
 
 /// Sets or removes the rule for all sandboxes, a domain, a team, a label or one sandbox.
@@ -217,7 +220,7 @@ async fn set_rule(
 
 /// Tells which checkpoints the rules would keep after a change of one. Changes nothing.
 ///
-/// It leaves out the turns, sandboxes and images that `expire` deletes.
+/// The response also lists the sandboxes and images that would expire, but no turns.
 #[utoipa::path(
     post, path = "/v1/retention/preview", tag = "retention",
     request_body = SetRule, responses((status = 200, body = RulePreview)),

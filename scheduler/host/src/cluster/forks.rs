@@ -19,6 +19,7 @@ use crate::key::checked_key;
 use crate::operations::checkpoint::take_newest_checkpoint;
 use crate::operations::create::check_sandbox_name;
 use crate::operations::fork::{Company, fork_sandbox};
+use crate::operations::uses::note_use;
 use crate::progress::Reporter;
 use crate::sandbox::Sandbox;
 use crate::state::limits::count_start_slots;
@@ -72,6 +73,7 @@ pub(crate) async fn fork_many(
 ) -> Result<Forks> {
     check_request(&request)?;
     let parent = host.sandboxes.find(which)?;
+    note_use(&host, parent.id).await?;
     parent.wait_for_deferred_checkpoint().await;
     let (checkpoint, manifest) = match &request.checkpoint {
         Some(which) => host.store.resolve_checkpoint(parent.id, which).await?,

@@ -89,6 +89,7 @@ impl OwnConditions {
         conditions.extend(self.describe_reserved_space(name));
         conditions.extend(self.describe_failed_disks(name));
         conditions.extend(self.describe_certificate(name));
+        conditions.extend(host.store_clock.describe_error(name));
         if let Some(membership) = &host.membership {
             conditions.extend(membership.peers.links.list_conditions(name));
         }

@@ -291,6 +291,7 @@ impl Foundation {
     /// Builds the parts that all sandboxes share, as for a host that is alone.
     fn build_context(self, machinery: Machinery, models: ModelAccess) -> Result<HostContext> {
         Ok(HostContext {
+            store_clock: Default::default(),
             backends: machinery.backends,
             events: EventLog::start(self.store.clone(), self.config.choose_host_name()),
             compat: machinery.compat,

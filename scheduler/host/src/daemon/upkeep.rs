@@ -1,6 +1,8 @@
-//! The host's part of retention: it follows the store's reports, marks sleeping sandboxes, stops
-//! those that stay paused, and forgets those of other hosts. `chores.rs` starts the loops.
+//! The host's part of retention: it follows the store's reports, names images and marks sleeping
+//! sandboxes, stops those that stay paused, and forgets those of other hosts.
+//! `chores.rs` starts the loops.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,8 +15,10 @@ use crate::host::Host;
 use crate::host::catalog::Sleeper;
 use crate::metrics::METRICS;
 use crate::operations::lifecycle::stop_if_paused_for;
+use crate::state::lease;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const NAMES_REPEAT: Duration = Duration::from_secs(60);
 const LONGEST_PAUSED_CHECK: Duration = Duration::from_secs(30);
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
 const MARKS_AT_A_TIME: usize = 64;
@@ -23,14 +27,40 @@ const MARK_RETRY: Duration = Duration::from_secs(10);
 /// A host keeps a sandbox that it does not hold for one to two such times after its last request.
 const FORGET_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Updates the metrics of the store.
+/// Updates the metrics and the time of the store.
 pub(super) async fn keep_following_upkeep(host: Arc<Host>) {
+    let mut named = None;
     loop {
         if let Ok(report) = host.store.client.read_upkeep().await {
             METRICS.set_upkeep(&report);
+            host.store_clock.note_time(report.agreed_ms);
+            if let Err(error) = name_images(&host, report.expires_images, &mut named).await {
+                tracing::debug!(%error, "cannot name the images of sandboxes");
+            }
         }
         tokio::time::sleep(REPORT_INTERVAL).await;
     }
+}
+
+/// Tells the store which images the sealed records name. Without a rule for images, only the
+/// preview of a rule needs that list, so an unchanged list is rarely sent.
+async fn name_images(
+    host: &Host,
+    has_rule: bool,
+    last: &mut Option<(BTreeSet<String>, Duration)>,
+) -> Result<()> {
+    let listed = host.catalog.list_further_images();
+    let Some((names, complete_at)) = listed.filter(|_| host.catalog.is_watcher()) else {
+        return Ok(());
+    };
+    let is_known = |(sent, at): &(_, Duration)| *sent == names && complete_at < *at + NAMES_REPEAT;
+    if has_rule || !last.as_ref().is_some_and(is_known) {
+        let (store, age) = (&host.store, lease::now().saturating_sub(complete_at));
+        let list = names.iter().cloned().collect();
+        store.client.name_images(&store.domain, list, age).await?;
+        *last = Some((names, complete_at));
+    }
+    Ok(())
 }
 
 /// Tells the store which sandboxes sleep, since the store cannot read their records.

@@ -1,11 +1,13 @@
 //! The sandboxes of the domain that may need action at some time: those with a time to live, the
-//! sleeping ones, and those of the E2B gateway. `daemon/expiry.rs` and the gateway read it.
+//! sleeping ones, those with further images, and those of the E2B gateway.
+//! `daemon/expiry.rs` and the gateway read it.
 //!
 //! It follows the store's changes, and lists all records only once after each gap in them. See
 //! `docs/design/114-old-clusters.md`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -18,6 +20,7 @@ use tidepool_store_client::SandboxRecord as StoredSandbox;
 use crate::error::Result;
 use crate::host::registry::Registry;
 use crate::sandbox::record::SandboxRecord;
+use crate::state::lease;
 use crate::store::transfer::Store;
 
 /// A sandbox whose record of this version tells that it sleeps.
@@ -40,6 +43,10 @@ struct Entries {
     sightings: HashMap<SandboxId, Sighting>,
     /// The sleepers that this host has not marked in the store.
     unmarked: BTreeMap<SandboxId, Sleeper>,
+    /// The images of sandboxes that their checkpoints do not name.
+    further_images: HashMap<SandboxId, Vec<String>>,
+    /// The entries have each record that was in the store at this uptime.
+    complete_at: Option<Duration>,
 }
 
 #[derive(Default)]
@@ -75,6 +82,7 @@ impl Catalog {
         needs_all: bool,
     ) -> Result<()> {
         let mut position = self.position.lock().await;
+        let began = lease::now();
         let has_gap = match self.read_changes(store, known, &mut position).await {
             // The store is of a release that tells no changes.
             Err(e) if e.kind == ErrorKind::Invalid => None,
@@ -104,6 +112,7 @@ impl Catalog {
             position.is_complete = true;
             self.gateway_records.mark_complete();
         }
+        self.entries.lock().complete_at = position.is_complete.then_some(began);
         Ok(())
     }
 
@@ -161,11 +170,17 @@ impl Catalog {
         if let Some(sandbox) = known.get(id) {
             sandbox.settings.learn_labels(stored);
         }
-        // The time of a sandbox does not run during its creation.
-        let record = SandboxRecord::open(store, stored).ok().flatten();
-        let Some(record) = record.filter(|_| stored.last_turn > TurnNo(0)) else {
+        let Some(record) = SandboxRecord::open(store, stored).ok().flatten() else {
             return self.forget(id);
         };
+        let images = record.list_further_images();
+        if !images.is_empty() {
+            self.entries.lock().further_images.insert(id, images);
+        }
+        // The time of a sandbox does not run during its creation.
+        if stored.last_turn == TurnNo(0) {
+            return;
+        }
         (self.gateway_records).note(id, &record.name, &record.annotation);
         let is_asleep = record.asleep_since_ms.is_some();
         let mut entries = self.entries.lock();
@@ -193,6 +208,16 @@ impl Catalog {
         let mut entries = self.entries.lock();
         entries.sightings.remove(&id);
         entries.unmarked.remove(&id);
+        entries.further_images.remove(&id);
+    }
+
+    /// Returns the images that only sealed records name, and the uptime up to which that list is
+    /// complete. Returns `None` while the catalog lacks records.
+    pub(crate) fn list_further_images(&self) -> Option<(BTreeSet<String>, Duration)> {
+        let entries = self.entries.lock();
+        let complete_at = entries.complete_at?;
+        let names = BTreeSet::from_iter(entries.further_images.values().flatten());
+        Some((names.into_iter().cloned().collect(), complete_at))
     }
 
     /// Lists the sandboxes whose time to live can end.

@@ -3,11 +3,12 @@
 
 use tidepool_proto::api::Annotation;
 use tidepool_proto::api::space::UsageKind;
-use tidepool_proto::{ErrorKind, SandboxId, TurnNo};
+use tidepool_proto::{ErrorKind, TurnNo};
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::operations::uses::note_use;
 use crate::sandbox::record::{SandboxRecord, check_annotation};
 
 /// Lists the non-empty annotations of the sandboxes whose creation is complete, as `select` returns
@@ -35,18 +36,10 @@ pub(crate) async fn list_annotations(
 /// The gateway reads the annotation of a snapshot or a template at each use, so this notes a use.
 pub(crate) async fn read_annotation(host: &Host, which: &str) -> Result<Annotation> {
     let (stored, record) = load_record(host, which).await?;
-    note_use(host, stored.id, &stored.name).await;
-    Ok(build_annotation(&stored, record))
-}
-
-/// Keeps a retention rule from letting a snapshot or a template of the gateway expire.
-pub(super) async fn note_use(host: &Host, id: SandboxId, name: &str) {
-    // The store may be of a release without such rules, or its disk may be full.
-    if UsageKind::of_gateway_name(name).is_some()
-        && let Err(error) = host.store.client.note_use(id).await
-    {
-        tracing::debug!(sandbox = name, %error, "cannot note a use");
+    if UsageKind::of_gateway_name(&stored.name).is_some() {
+        note_use(host, stored.id).await?;
     }
+    Ok(build_annotation(&stored, record))
 }
 
 pub(crate) async fn replace_annotation(host: &Host, which: &str, new: Annotation) -> Result<()> {

@@ -14,6 +14,7 @@ use tidepool_scheduler_core::changes::{VisibleRoot, list_changes};
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::operations::uses::note_use;
 use crate::store::transfer::source_error;
 
 const DEFAULT_PATHS: u32 = 100;
@@ -74,6 +75,7 @@ async fn resolve_both(
     to: &str,
 ) -> Result<[(CheckpointId, Manifest); 2]> {
     let sandbox = host.sandboxes.look_up(which).await?;
+    note_use(host, sandbox.id).await?;
     sandbox.wait_for_deferred_checkpoint().await;
     let from = host.store.resolve_checkpoint(sandbox.id, from).await?;
     Ok([from, host.store.resolve_checkpoint(sandbox.id, to).await?])

@@ -22,7 +22,6 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::ready::entry::Claim;
 use crate::host::ready::order::{Order, Purpose, Source};
-use crate::operations::annotations::note_use;
 use crate::operations::checkpoint::take_newest_checkpoint;
 use crate::operations::create::{
     admit_new, admit_to_team, check_sandbox_name, join_team, register_name, register_sandbox,
@@ -38,6 +37,7 @@ use crate::operations::repeated::{
     describe_complete, describe_repeated, find_made, verify_repeated,
 };
 use crate::operations::restore::incidents::describe_lost_processes;
+use crate::operations::uses::note_use;
 use crate::operations::verification::verify_checkpoint;
 use crate::progress::Reporter;
 use crate::sandbox::limits::{check_cpu_shares, read_limits};
@@ -74,7 +74,7 @@ pub(crate) async fn fork_sandbox(
     // The parent may run on another host and be unknown here.
     let parent = host.sandboxes.find_or_learn(which).await?;
     let team = admit_to_team(host, &request.name).await?;
-    note_use(host, parent.id, &parent.record.name).await;
+    note_use(host, parent.id).await?;
     parent.wait_for_deferred_checkpoint().await;
     // `Origin` recognizes a repeated request. It omits the checkpoint, which may be newer then.
     let origin = Origin::of(&request.key, &(parent.id, &request.name))?;
@@ -142,7 +142,7 @@ pub(crate) async fn fork_sandbox(
         epoch: state.epoch,
         turn: FIRST_TURN,
         parent: Some(checkpoint),
-        created_ms: now_ms(),
+        created_ms: host.store_clock.correct_stamp(now_ms()),
         ..manifest
     };
     let processes = manifest.processes.as_ref().filter(|_| !request.stopped);

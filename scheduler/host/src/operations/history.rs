@@ -10,6 +10,7 @@ use crate::error::Result;
 use crate::host::Host;
 use crate::operations::checkpoint::find_newest_checkpoint;
 use crate::operations::present::{Access, save_present_here};
+use crate::operations::uses::note_use;
 use crate::store::records::StoredTurn;
 
 /// Lists a sandbox's turns from `from` on.
@@ -75,6 +76,7 @@ pub(crate) async fn compare_checkpoints(
     // The most changed paths in an answer.
     const LIMIT: usize = 10_000;
     let sandbox = host.sandboxes.find(which)?;
+    note_use(host, sandbox.id).await?;
     sandbox.wait_for_deferred_checkpoint().await;
     let (from_id, before) = host.store.resolve_checkpoint(sandbox.id, from).await?;
     let has_newer_changes = to.is_none() && save_present_here(host, &sandbox, access).await;

@@ -30,6 +30,7 @@ use crate::operations::deaths::handle_death;
 use crate::operations::lineage::find_common_checkpoint;
 use crate::operations::present::{Access, save_present};
 use crate::operations::replays::{judge_replay, log_replay};
+use crate::operations::uses::note_use;
 use crate::progress::Reporter;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 use crate::store::history::restore_error;
@@ -68,6 +69,9 @@ pub(crate) async fn merge_sandbox(
         return Err(HostError::invalid("a sandbox cannot be merged into itself"));
     }
     Ability::Merge.require(&sandbox.record.name, &sandbox.record.spec)?;
+    for side in [&other, &sandbox] {
+        note_use(&host, side.id).await?;
+    }
     sandbox.wait_for_deferred_checkpoint().await;
     other.wait_for_deferred_checkpoint().await;
     let base = find_common_checkpoint(&host.store, &other, &sandbox).await?;

@@ -48,6 +48,7 @@ pub(crate) mod sleep;
 pub(crate) mod teams;
 pub(crate) mod transactions;
 pub(crate) mod turn_output;
+pub(crate) mod uses;
 mod verification;
 pub(crate) mod volume_files;
 pub(crate) mod volume_writers;

@@ -11,6 +11,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::ready::order::{Order, Purpose, Source};
 use crate::operations::fork::order_plain_fork;
+use crate::operations::uses::note_use;
 
 const MAX_FORKS: u32 = 32;
 const DEFAULT_TTL_S: u32 = 300;
@@ -29,6 +30,7 @@ pub(crate) async fn keep_ready(
 ) -> Result<ReadyInfo> {
     let time = check_request(request)?;
     let sandbox = host.sandboxes.find(name)?;
+    note_use(host, sandbox.id).await?;
     sandbox.wait_for_deferred_checkpoint().await;
     let (checkpoint, manifest) = host.store.resolve_checkpoint(sandbox.id, which).await?;
     let [of_fork, of_rollback] = [Purpose::Fork, Purpose::Rollback].map(|purpose| Source {

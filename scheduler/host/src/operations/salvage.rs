@@ -108,7 +108,7 @@ async fn commit_remains(
             .await?,
         turn: newest.turn.next(),
         parent: Some(checkpoint),
-        created_ms: now_ms(),
+        created_ms: host.store_clock.correct_stamp(now_ms()),
         verdict: Verdict::Files,
         upper: remains.tree,
         upper_bytes: remains.bytes,

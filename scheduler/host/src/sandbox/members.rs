@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tidepool_proto::TreeId;
 use tidepool_proto::api::groups::Service;
+use tidepool_proto::api::volumes::VolumeAccess;
 use tidepool_runtime::{InitClient, JobInfo, SandboxError};
 use tidepool_scheduler_core::groups::{find_default, find_service};
 
@@ -61,6 +62,16 @@ impl SandboxRecord {
         };
         let names = plan.services().iter().map(|own| own.image.as_str());
         names.zip(plan.images.iter().copied()).collect()
+    }
+
+    /// Lists the images of its further services, and its mounted images.
+    pub(crate) fn list_further_images(&self) -> Vec<String> {
+        let mounts = self.volumes.iter();
+        let mounted = mounts.filter(|own| own.access == VolumeAccess::Image);
+        let of_services = self.list_images().into_iter().map(|(name, _)| name);
+        let names = of_services.chain(mounted.map(|own| own.name.as_str()));
+        let further = names.filter(|name| *name != self.image_name);
+        further.map(str::to_owned).collect()
     }
 }
 

@@ -16,6 +16,7 @@ pub(crate) mod output;
 pub(crate) mod records;
 mod remains;
 pub(crate) mod rows;
+pub(crate) mod store_clock;
 pub mod transfer;
 pub(crate) mod unsealed;
 pub(crate) mod used_keys;

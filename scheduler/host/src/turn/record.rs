@@ -163,7 +163,7 @@ impl NewTurn<'_> {
             epoch: self.epoch,
             turn: self.number,
             parent: self.previous.map(|(id, _)| *id),
-            created_ms: self.end.ms,
+            created_ms: host.store_clock.correct_stamp(self.end.ms),
             verdict: change.verdict,
             domain: record.domain.clone(),
             image_name: record.image_name.clone(),

@@ -7,13 +7,16 @@ use tidepool_proto::api::space::StoreUsage;
 use tidepool_proto::api::store::UpkeepReport;
 use tidepool_proto::cluster::NodeState;
 use tidepool_proto::wire::{request, response};
-use tidepool_proto::{Epoch, NodeId, SandboxId};
+use tidepool_proto::{DomainId, Epoch, NodeId, SandboxId};
 use tidepool_store_state_machine::rest::Rest;
+use tidepool_store_state_machine::rule_changes::RuleChanges;
+use tidepool_store_state_machine::write_domain;
 
 use super::Client;
 use super::requests::sandbox_id;
 use crate::error::ClientError;
 use crate::futures::join_all;
+use crate::records::ExpiryFacts;
 
 /// [`Client::survey_upkeep`] leaves out a node that does not respond within this time.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -71,7 +74,7 @@ impl Client {
         .await
     }
 
-    /// Notes the use of a snapshot or a part of a template, so that no rule lets it expire yet.
+    /// Notes the use of a sandbox that may rest, so that no rule lets it expire yet.
     pub async fn note_use(&self, sandbox: SandboxId) -> Result<(), ClientError> {
         let id = sandbox_id(sandbox);
         self.call_for_ack(request::Op::NoteUse(request::Sandbox { id }))
@@ -89,6 +92,46 @@ impl Client {
             response::Op::Rest(message) => Ok(Rest::from_message(message)),
             _ => Err(ClientError::unexpected_reply()),
         }
+    }
+
+    /// Tells all images that only the sealed records of a domain name. The list has each record that
+    /// was in the store `age` ago.
+    pub async fn name_images(
+        &self,
+        domain: &DomainId,
+        names: Vec<String>,
+        age: Duration,
+    ) -> Result<(), ClientError> {
+        self.call_for_ack(request::Op::NameImages(request::NameImages {
+            names,
+            age_ms: age.as_millis() as u64,
+            domain: write_domain(domain),
+        }))
+        .await
+    }
+
+    pub async fn read_rule_changes(&self) -> Result<RuleChanges, ClientError> {
+        // No name of an image follows this one.
+        let facts = self.read_expiry_page(char::MAX.to_string()).await?;
+        Ok(facts.changes)
+    }
+
+    pub async fn read_expiry_facts(&self) -> Result<ExpiryFacts, ClientError> {
+        let mut facts = self.read_expiry_page(String::new()).await?;
+        while let Some((last, _)) = facts.image_marks.last_key_value() {
+            let mut marks = self.read_expiry_page(last.clone()).await?.image_marks;
+            if marks.is_empty() {
+                break;
+            }
+            facts.image_marks.append(&mut marks);
+        }
+        Ok(facts)
+    }
+
+    async fn read_expiry_page(&self, after: String) -> Result<ExpiryFacts, ClientError> {
+        let op = request::Op::ReadExpiry(request::ReadExpiry { after });
+        let json = self.call_for_record(op).await?;
+        serde_json::from_slice(&json).map_err(|_| ClientError::unexpected_reply())
     }
 
     /// Returns the bytes that the last collection has found in use.

@@ -12,6 +12,7 @@ use tidepool_proto::features::describe_release;
 use tidepool_proto::hosts::{Host, HostState};
 use tidepool_proto::wire::request;
 use tidepool_proto::{DomainId, ErrorKind, NodeId, SandboxId};
+pub use tidepool_store_state_machine::agreed_time::TOLERANCE_MS;
 use tokio::time::timeout;
 
 use super::certificates::list_certificates;
@@ -22,6 +23,7 @@ use crate::futures::{BoxFuture, join_all};
 /// The limit of each question. A store without a majority must not delay the news of that.
 const TIME_LIMIT: Duration = Duration::from_secs(3);
 pub const UPGRADE_REMEDY: &str = "finish the upgrade: store nodes first, then the hosts";
+pub const CLOCK_REMEDY: &str = "synchronise that machine's clock, for example with NTP";
 
 /// The state of a store. Parts that did not answer in time are missing.
 #[derive(Debug, Clone, Default)]
@@ -50,6 +52,25 @@ impl StoreSurvey {
         let own = self.broken.iter().filter(|s| s.domain == *domain);
         own.filter(|s| s.has_broken_head).map(|s| s.id).collect()
     }
+}
+
+/// Returns a condition if the wall clock of a machine is far from the store's agreed time.
+pub fn describe_wrong_clock(machine: &str, wall_ms: u64, agreed_ms: u64) -> Option<Condition> {
+    let minutes = (wall_ms.abs_diff(agreed_ms) + 30_000) / 60_000;
+    let (count, unit) = match minutes {
+        ..120 => (minutes, "minutes"),
+        120..2880 => ((minutes + 30) / 60, "hours"),
+        _ => ((minutes + 720) / 1440, "days"),
+    };
+    let side = if wall_ms > agreed_ms {
+        "ahead of"
+    } else {
+        "behind"
+    };
+    (wall_ms.abs_diff(agreed_ms) > TOLERANCE_MS).then(|| {
+        let message = format!("the clock of {machine} is {count} {unit} {side} the store's time");
+        ConditionKind::ClockWrong.raise(machine, message, CLOCK_REMEDY)
+    })
 }
 
 /// Asks every node. It ends within seconds, whichever nodes respond.

@@ -2,6 +2,7 @@
 //! the command line with `--store`. The store decides by the client's certificate what it allows.
 
 pub mod certificates;
+pub mod expiring;
 pub mod gc;
 pub mod health;
 pub mod histories;

@@ -22,7 +22,11 @@ const MIN_EXPIRY_MS: u64 = 1000;
 
 pub async fn list_rules(store: &Client) -> Result<RuleList> {
     let RetentionRules { version, rules } = fetch_rules(store).await?;
-    Ok(RuleList { version, rules })
+    Ok(RuleList {
+        version,
+        rules,
+        expiring: None,
+    })
 }
 
 /// Sets or removes the rule of one scope, and returns all rules.

@@ -69,6 +69,8 @@ pub(super) fn find_route(op: &Op, shards: ShardMap) -> Route {
         | Op::Reclaim(_)
         | Op::SetRetentionRules(_)
         | Op::RetentionRules(_)
+        | Op::ReadExpiry(_)
+        | Op::NameImages(_)
         | Op::ListCertificates(_)
         | Op::RevokeCertificate(_)
         | Op::RenewCertificate(_)

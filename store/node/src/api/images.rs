@@ -10,9 +10,11 @@ use tidepool_proto::wire::{ANSWER_BYTES, MAX_RECORD_NAME, WireError, request, re
 use tidepool_proto::{ErrorKind, GroupId};
 use tidepool_store_state_machine::{Command, DomainScope, ImageState, keys, op};
 
-use super::{DONE, OperationResult};
+use super::{DONE, OperationResult, choose_domain};
+use crate::cluster_time::read_uptime_ms;
 use crate::context::NodeContext;
 use crate::membership::features;
+use crate::named_images::ImageList;
 use crate::request_error::RequestError;
 use crate::storage::db::Value;
 
@@ -39,33 +41,61 @@ pub(super) async fn remove_image(
     Ok(DONE)
 }
 
+/// Reading an image is a use, which is in the log before the response leaves.
 pub(super) async fn get_image(
     context: &Arc<NodeContext>,
     scope: DomainScope,
     r: request::Image,
 ) -> OperationResult {
-    context
-        .read_group(GroupId::META, move |context| {
-            // Read before the image: a commit that builds on it rests on this round.
-            let round = context.gc_round(GroupId::META)?;
-            let row = context.db.get_state(GroupId::META, &keys::image(&r.name))?;
-            let image = row.map(|row| ImageState::decode(&row)).transpose()?;
-            let image = image.filter(|image| scope.includes(&image.domain));
-            if image.is_some() {
-                context.read_images.lock().insert(r.name.clone());
-            }
-            match image {
-                Some(image) => Ok(response::Op::Found(response::Found {
-                    record: image.record.into(),
-                    round: round.0,
-                })),
-                None => Err(RequestError::new(
-                    ErrorKind::NotFound,
-                    format!("there is no image {:.80}", r.name),
-                )),
-            }
-        })
-        .await
+    let name = r.name.clone();
+    let read = move |context: &NodeContext| read_image(context, &scope, &name);
+    let (mut found, is_marked) = context.read_group(GroupId::META, read.clone()).await?;
+    if is_marked {
+        let (name, forget) = (r.name, true);
+        let mark = op::Op::MarkImage(op::MarkImage { name, forget });
+        context.propose_deleting(GroupId::META, mark).await?;
+        // The image may have expired just before.
+        found = context.read_group(GroupId::META, read).await?.0;
+    }
+    Ok(response::Op::Found(found))
+}
+
+/// Also returns whether the image is marked as unused.
+fn read_image(
+    context: &NodeContext,
+    scope: &DomainScope,
+    name: &str,
+) -> Result<(response::Found, bool), RequestError> {
+    // Read before the image: a commit that builds on it rests on this round.
+    let round = context.gc_round(GroupId::META)?;
+    // Read before the image too, because an expiry deletes both.
+    let mark = context.db.get_state(GroupId::META, &keys::image_ages(name));
+    let row = context.db.get_state(GroupId::META, &keys::image(name))?;
+    let image = row.map(|row| ImageState::decode(&row)).transpose()?;
+    let Some(image) = image.filter(|image| scope.includes(&image.domain)) else {
+        let text = format!("there is no image {name:.80}");
+        return Err(RequestError::new(ErrorKind::NotFound, text));
+    };
+    let found = response::Found {
+        record: image.record.into(),
+        round: round.0,
+    };
+    Ok((found, !matches!(mark, Ok(None))))
+}
+
+pub(super) async fn name_images(
+    context: &Arc<NodeContext>,
+    scope: DomainScope,
+    r: request::NameImages,
+) -> OperationResult {
+    let list = ImageList {
+        complete_ms: read_uptime_ms().saturating_sub(r.age_ms),
+        names: r.names.into_iter().collect(),
+    };
+    let domain = choose_domain(&scope, &r.domain)?;
+    context.driver.sync_read(GroupId::META).await?;
+    context.named_images.replace_list(domain, list);
+    Ok(DONE)
 }
 
 pub(super) async fn list_images(

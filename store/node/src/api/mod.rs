@@ -30,7 +30,7 @@ use crate::maintenance::integrity::{Auditor, CheckpointGuard};
 use crate::maintenance::scrub::Scrubber;
 use crate::maintenance::upkeep::Upkeep;
 use crate::membership::caller::{Caller, Role};
-use crate::membership::{cluster, features, join};
+use crate::membership::{clocks, cluster, features, join};
 use crate::request_error::RequestError;
 
 /// Limit of background tasks that end upload sessions on other nodes.
@@ -162,6 +162,7 @@ impl Api {
             Op::Status(_) => describe_status(context).await,
             Op::Topology(_) => context.run_blocking(cluster::describe_topology).await,
             Op::Features(_) => context.run_blocking(features::describe).await,
+            Op::ReadClock(_) => Ok(clocks::describe_clocks(context)),
             Op::Join(r) => join::admit_new_node(context, caller, r).await,
             Op::IssueToken(r) => join::issue_token(context, r).await,
             Op::ChangeNode(r) => cluster::change_node(context, r).await,
@@ -222,6 +223,7 @@ impl Api {
             Op::Images(r) => images::list_images(context, scope, r).await,
             Op::ImagePage(r) => images::read_image_page(context, scope, r).await,
             Op::RemoveImage(r) => images::remove_image(context, scope, r).await,
+            Op::NameImages(r) => images::name_images(context, scope, r).await,
             Op::GcRoots(r) => gc::read_roots(context, r).await,
             Op::GcLinks(r) => gc::read_links(context, r).await,
             Op::GcOld(r) => gc::read_old_chunks(context, r).await,
@@ -238,6 +240,7 @@ impl Api {
             Op::MarkAsleep(r) => retention::mark_asleep(context, scope, r).await,
             Op::NoteUse(r) => retention::note_use(context, scope, r).await,
             Op::ReadRest(r) => retention::read_rest(context, scope, r).await,
+            Op::ReadExpiry(r) => retention::read_expiry(context, r).await,
             Op::IsStopped(r) => retention::find_stop(context, scope, r).await,
             Op::KeepCheckpoint(r) => retention::keep_checkpoint(context, r).await,
             Op::Kept(r) => retention::list_kept(context, scope, r).await,

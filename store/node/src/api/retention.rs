@@ -10,17 +10,19 @@ use tidepool_proto::api::space::UsageKind;
 use tidepool_proto::features::Feature;
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{ErrorKind, GroupId, SandboxId};
+use tidepool_store_client::ExpiryFacts;
 use tidepool_store_state_machine::expiry::Ages;
 use tidepool_store_state_machine::keys::{self, Table};
 use tidepool_store_state_machine::rest::Rest;
 use tidepool_store_state_machine::retention::RetentionRules;
+use tidepool_store_state_machine::rule_changes::RuleChanges;
 use tidepool_store_state_machine::{DomainScope, SandboxState, op};
 
 use super::sandboxes::{propose_to_shard, sandbox_exists};
 use super::{DONE, OperationResult, parse_sandbox_id};
 use crate::context::NodeContext;
 use crate::maintenance::integrity::CheckpointGuard;
-use crate::maintenance::upkeep::{find_expiry, load_local_rules};
+use crate::maintenance::upkeep::{list_image_marks, load_local_rules, load_scopes};
 use crate::membership::features;
 use crate::replication::driver::now_ms;
 use crate::request_error::RequestError;
@@ -174,7 +176,7 @@ pub(super) async fn mark_asleep(
     propose_to_shard(context, &scope, id, op::Op::MarkAsleep(r)).await
 }
 
-/// Notes the use of a snapshot or of a part of a template, unless its last mark is recent.
+/// Notes the use of a resting sandbox, unless its last note is recent.
 pub(super) async fn note_use(
     context: &Arc<NodeContext>,
     scope: DomainScope,
@@ -186,9 +188,15 @@ pub(super) async fn note_use(
         let Some((sandbox, rest)) = load_rest(context, &scope, id)? else {
             return Ok(None);
         };
+        let history = load_scopes(&context.state_of(group), id, &sandbox)?;
         let rules = load_local_rules(context)?;
-        let expire = find_expiry(&context.state_of(group), &rules, id, &sandbox)?;
-        Ok(rest.plan_use(&expire, now_ms()))
+        let expire = rules.find_rule(&history).map(|rule| rule.expire);
+        let now_ms = if context.features.is_agreed(Feature::LastUse) {
+            context.time.read_stamp_ms()
+        } else {
+            Some(now_ms())
+        };
+        Ok(rest.plan_use(&expire.unwrap_or_default(), now_ms))
     };
     if context.features.is_agreed(Feature::IdleExpiry)
         && let Some(lasts_ms) = context.read_group(group, plan).await?
@@ -200,6 +208,27 @@ pub(super) async fn note_use(
         context.propose_deleting(group, mark).await?;
     }
     Ok(DONE)
+}
+
+/// Returns the facts from which a client computes the times of deletions.
+pub(super) async fn read_expiry(
+    context: &Arc<NodeContext>,
+    r: request::ReadExpiry,
+) -> OperationResult {
+    let read = move |context: &NodeContext| {
+        let lists = context.named_images.copy_lists().into_values();
+        let named = lists.filter(|_| r.after.is_empty());
+        let is_able = context.features.is_agreed(Feature::LastUse);
+        Ok(ExpiryFacts {
+            time: context.time.read().filter(|_| is_able),
+            changes: RuleChanges::load(&context.meta())?,
+            named_images: named.flat_map(|list| list.names.clone()).collect(),
+            image_marks: list_image_marks(context, &r.after)?,
+        })
+    };
+    let json = serde_json::to_vec(&context.read_group(GroupId::META, read).await?);
+    let json = json.expect("the facts have only text keys");
+    Ok(response::Op::Record(json.into()))
 }
 
 /// Returns a record that is empty unless the sandbox is marked as stopped.
@@ -230,6 +259,9 @@ pub(super) async fn label_sandbox(
     r: request::LabelSandbox,
 ) -> OperationResult {
     let group = context.shard_map.of_sandbox(&parse_sandbox_id(&r.sandbox)?);
+    // A label can select a shorter rule, which must not delete a resting sandbox at once.
+    let id = r.sandbox.clone();
+    note_use(context, DomainScope::All, request::Sandbox { id }).await?;
     let op = op::Op::LabelSandbox(r);
     context.propose_adding(group, op).await?;
     Ok(DONE)

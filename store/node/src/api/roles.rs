@@ -70,6 +70,7 @@ fn permission_for(op: &Op) -> Permission {
         | Op::MarkStopped(_)
         | Op::MarkAsleep(_)
         | Op::NoteUse(_)
+        | Op::NameImages(_)
         | Op::Reclaim(_)
         | Op::AppendEvents(_)
         | Op::ClaimCursor(_)
@@ -93,9 +94,12 @@ fn permission_for(op: &Op) -> Permission {
         | Op::KeepCheckpoint(_)
         | Op::RemoveCheckpoints(_)
         | Op::RetentionRules(_)
+        | Op::ReadExpiry(_)
         | Op::SetRetentionRules(_)
         | Op::LabelSandbox(_) => Permission::Operators,
-        Op::Propose(_) | Op::GcRoots(_) | Op::GcLinks(_) | Op::GcOld(_) => Permission::StoreNodes,
+        Op::Propose(_) | Op::ReadClock(_) | Op::GcRoots(_) | Op::GcLinks(_) | Op::GcOld(_) => {
+            Permission::StoreNodes
+        }
         Op::Join(_) => Permission::JoiningNodes,
     }
 }

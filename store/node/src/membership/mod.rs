@@ -2,6 +2,7 @@
 //! follows the list of nodes. The records of hosts and their supervisor are here too.
 
 pub(crate) mod caller;
+pub(crate) mod clocks;
 pub(crate) mod clones;
 pub(crate) mod cluster;
 pub(crate) mod discovery;

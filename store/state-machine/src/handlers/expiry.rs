@@ -2,6 +2,7 @@
 //!
 //! Each deletion names the state on which it was decided, and is refused if that has changed.
 
+use tidepool_proto::api::space::UsageKind;
 use tidepool_proto::turn::TurnHeader;
 use tidepool_proto::wire::{MAX_NAMES, request};
 use tidepool_proto::{ErrorKind, GcRound, SandboxId, TurnNo};
@@ -102,21 +103,7 @@ pub(crate) fn mark_stopped(
 
 /// Replies like a removal, so that the proposer can release the name.
 pub(crate) fn expire_sandbox(state: &dyn KvRead, c: &op::ExpireSandbox) -> HandlerResult {
-    let id = parse_sandbox_id(&c.sandbox)?;
-    let sandbox = load_sandbox(state, &id)?;
-    if let Some(sandbox) = &sandbox {
-        check_unedited(&id, sandbox, c.edits)?;
-        let ages = Ages::load(state, &keys::sandbox_ages(&id))?;
-        if ages.find_stop_time(sandbox) != Some(c.stopped_ms) {
-            let text = format!("sandbox {id} has run since its expiry was planned");
-            return refuse(ErrorKind::Conflict, text);
-        }
-    }
-    let removal = request::RemoveSandbox {
-        id: c.sandbox.clone(),
-        epoch: sandbox.map_or(0, |sandbox| sandbox.epoch.0),
-    };
-    remove_sandbox(state, &removal, &DomainScope::All)
+    expire_resting(state, c, |rest| rest.kind == UsageKind::Stopped)
 }
 
 /// A repeated mark keeps the time of the first.
@@ -146,6 +133,7 @@ pub(crate) fn mark_asleep(
     })
 }
 
+/// Applies the command of release 0.7, which has no agreed time.
 pub(crate) fn mark_use(state: &dyn KvRead, c: &op::MarkUse, now_ms: u64) -> HandlerResult {
     let id = parse_sandbox_id(&c.sandbox)?;
     if find_gateway_kind(&load_existing(state, &id)?).is_none() {
@@ -160,12 +148,20 @@ pub(crate) fn mark_use(state: &dyn KvRead, c: &op::MarkUse, now_ms: u64) -> Hand
 
 /// As [`expire_sandbox`], for a sleeping sandbox, a snapshot or a part of a template.
 pub(crate) fn expire_idle(state: &dyn KvRead, c: &op::ExpireSandbox) -> HandlerResult {
+    expire_resting(state, c, |_| true)
+}
+
+fn expire_resting(
+    state: &dyn KvRead,
+    c: &op::ExpireSandbox,
+    is_meant: fn(&Rest) -> bool,
+) -> HandlerResult {
     let id = parse_sandbox_id(&c.sandbox)?;
     let sandbox = load_sandbox(state, &id)?;
     if let Some(sandbox) = &sandbox {
         check_unedited(&id, sandbox, c.edits)?;
-        let since_ms = Rest::load(state, &id, sandbox)?.and_then(|rest| rest.since_ms);
-        if since_ms != Some(c.stopped_ms) {
+        let rest = Rest::load(state, &id, sandbox)?.filter(is_meant);
+        if rest.and_then(|rest| rest.since_ms) != Some(c.stopped_ms) {
             let text = format!("sandbox {id} was used since its expiry was planned");
             return refuse(ErrorKind::Conflict, text);
         }

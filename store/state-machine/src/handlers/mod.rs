@@ -27,6 +27,7 @@ pub(crate) mod retention_rules;
 pub(crate) mod rows;
 pub(crate) mod sandboxes;
 pub(crate) mod splits;
+pub(crate) mod stamps;
 
 /// The reply and the writes of an accepted command.
 pub(crate) struct Accepted {

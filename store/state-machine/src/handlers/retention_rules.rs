@@ -10,6 +10,13 @@ use crate::refusal::Refusal;
 use crate::reply::Reply;
 use crate::retention::RetentionRules;
 
+pub(super) fn load_rules(state: &dyn KvRead) -> Result<RetentionRules, Refusal> {
+    Ok(match state.get(&keys::retention_rules())? {
+        Some(value) => RetentionRules::decode(&value)?,
+        None => RetentionRules::default(),
+    })
+}
+
 /// Replaces the rules. The new ones carry the version that their sender read; it must be current.
 pub(crate) fn set_retention_rules(
     state: &dyn KvRead,
@@ -17,10 +24,7 @@ pub(crate) fn set_retention_rules(
 ) -> HandlerResult {
     let mut new = RetentionRules::decode(&c.rules)
         .map_err(|e| Refusal::new(ErrorKind::Invalid, e.to_string()))?;
-    let old = match state.get(&keys::retention_rules())? {
-        Some(value) => RetentionRules::decode(&value)?,
-        None => RetentionRules::default(),
-    };
+    let old = load_rules(state)?;
     if old.version != new.version {
         let is_repeated = new.version.checked_add(1) == Some(old.version) && old.rules == new.rules;
         if is_repeated {

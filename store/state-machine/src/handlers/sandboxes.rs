@@ -239,6 +239,7 @@ pub(crate) fn remove_sandbox(
         keys::acquired(&id),
         keys::sandbox_ages(&id),
         keys::idle_ages(&id),
+        keys::use_ages(&id),
     ];
     let mut writes = Vec::from(rows.map(|key| Write::Delete { key }));
     writes.push(Write::Put {

@@ -3,6 +3,7 @@
 //! The store applies an automatic rule by itself. For other rules, `plan` lists the checkpoints to
 //! remove, and `apply` removes those that are still due. The next collection frees the space.
 
+mod expiring;
 mod plan;
 mod rules;
 
@@ -14,7 +15,7 @@ use tidepool_proto::ErrorKind;
 use tidepool_proto::api::retention::{KeepCheckpoint, KeptCheckpoint, SetLabels};
 use tidepool_proto::labels::parse_label;
 
-use self::rules::{SetArgs, print_rules, set_rule};
+use self::rules::{SetArgs, set_rule, show_rules};
 use crate::args::parse_not_empty;
 use crate::client::Client;
 use crate::failure::Failure;
@@ -82,7 +83,8 @@ pub(crate) async fn run(
     match command {
         RetentionCommand::Set(args) => set_rule(args, team, client, ui).await,
         RetentionCommand::Show { store } => {
-            print_rules(&store.open(client).await?.list_rules().await?, ui)
+            let store = store.open(client).await?;
+            show_rules(&store, store.list_rules().await?, ui).await
         }
         RetentionCommand::Label {
             store,

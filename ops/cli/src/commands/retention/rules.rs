@@ -4,18 +4,21 @@ use std::time::Duration;
 
 use clap::Args;
 use tidepool_proto::DomainId;
-use tidepool_proto::api::overview::{ExpiryPreview, RulePreview};
+use tidepool_proto::api::overview::RulePreview;
 use tidepool_proto::api::retention::{Expiry, Keep, Label, Rule, RuleList, SetRule};
 use tidepool_proto::labels::parse_label;
 use tidepool_startup::seconds::parse_time;
 
+use super::expiring::{format_expiring, warn_of_deletions};
 use super::plan::{format_scope, name_scope};
 use crate::client::Client;
-use crate::commands::df::name_kind;
 use crate::failure::Failure;
 use crate::human;
-use crate::store::StoreArgs;
-use crate::ui::{Ui, flexible, left, right, table};
+use crate::store::{Store, StoreArgs};
+use crate::ui::{Ui, left, table};
+
+const UNTOLD: &str =
+    "sandboxes or images may expire that this host's release does not list; upgrade the host";
 
 #[derive(Debug, Args)]
 pub(crate) struct SetArgs {
@@ -52,10 +55,10 @@ pub(crate) struct SetArgs {
     /// keys
     #[arg(long, requires = "auto", value_name = "DURATION", value_parser = parse_lifetime)]
     expire_turns: Option<Duration>,
-    /// Delete a sandbox with all its checkpoints this long after it was stopped or removed
+    /// Delete a sandbox with all its checkpoints this long after its stop, its removal or its last use
     #[arg(long, requires = "auto", value_name = "DURATION", value_parser = parse_lifetime)]
     expire_stopped: Option<Duration>,
-    /// Delete a sandbox with all its checkpoints once it has slept for this long
+    /// Delete a sandbox with all its checkpoints once it has slept unused for this long
     #[arg(long, requires = "auto", value_name = "DURATION", value_parser = parse_lifetime)]
     expire_sleeping: Option<Duration>,
     /// Delete a snapshot of the E2B API that no client has used for this long
@@ -149,15 +152,18 @@ pub(super) async fn set_rule(
     if args.dry_run {
         let preview = store.preview_rule(&request).await?;
         ui.print_result(&preview, || describe_preview(&preview))?;
+        if preview.expiring.is_none() && request.expire.list_whole_times() != [0; 5] {
+            ui.warn(UNTOLD);
+        }
         ui.note("this was a dry run: the rules are unchanged");
         return Ok(());
     }
     let before = store.list_rules().await?;
     let after = store.set_rule(&request).await?;
-    print_rules(&after, ui)?;
     for note in describe_replaced(&before, &after) {
         ui.note(&note);
     }
+    show_rules(&store, after, ui).await?;
     if !args.auto && !args.clear {
         ui.note("this rule deletes nothing by itself: add --auto, or use `retention plan`");
     }
@@ -171,25 +177,10 @@ fn describe_preview(preview: &RulePreview) -> String {
         human::count(preview.removes + preview.keeps, "checkpoint", "checkpoints"),
         human::size(preview.bytes_back)
     );
-    if preview.expiring.is_empty() {
-        return checkpoints;
+    match format_expiring(preview.expiring.as_deref()) {
+        Some(rows) => format!("{rows}\napart from these, {checkpoints}"),
+        None => checkpoints,
     }
-    let row = |one: &ExpiryPreview| {
-        vec![
-            name_kind(one.kind),
-            one.count.to_string(),
-            one.due.map_or("?".into(), |due| due.to_string()),
-            human::escape(&one.names.join(", ")),
-        ]
-    };
-    let columns = [
-        left("KIND"),
-        right("EXPIRING"),
-        right("AT ONCE"),
-        flexible("NAMES"),
-    ];
-    let rows = table(&columns, preview.expiring.iter().map(row).collect());
-    format!("{}\napart from these, {checkpoints}", rows.trim_end())
 }
 
 /// Names the options of each rule whose scope has another rule now.
@@ -224,7 +215,27 @@ fn format_options(rule: &Rule) -> String {
     Vec::from_iter(options.chain(auto)).join(" ")
 }
 
-pub(super) fn print_rules(all: &RuleList, ui: Ui) -> Result<(), Failure> {
+/// Prints the rules with the things that they let expire. The rules hold even if that list fails.
+pub(super) async fn show_rules(store: &Store, mut all: RuleList, ui: Ui) -> Result<(), Failure> {
+    let mut times = all.rules.iter().flat_map(|r| r.expire.list_whole_times());
+    if !times.any(|ms| ms > 0) {
+        return print_rules(&all, ui);
+    }
+    let listed = store.list_expiring().await.map(|listed| listed.expiring);
+    all.expiring = listed.as_ref().ok().cloned().flatten();
+    print_rules(&all, ui)?;
+    match listed {
+        Ok(Some(expiring)) => warn_of_deletions(&expiring, ui),
+        Ok(None) => ui.warn(UNTOLD),
+        Err(e) => ui.warn(&format!(
+            "cannot tell what the rules let expire: {}",
+            e.message
+        )),
+    }
+    Ok(())
+}
+
+fn print_rules(all: &RuleList, ui: Ui) -> Result<(), Failure> {
     ui.print_result(all, || {
         if all.rules.is_empty() {
             return "no rules: every checkpoint stays".to_owned();
@@ -248,7 +259,11 @@ pub(super) fn print_rules(all: &RuleList, ui: Ui) -> Result<(), Failure> {
         let columns = [
             "SCOPE", "LAST", "WITHIN", "HOURLY", "DAILY", "WEEKLY", "AUTO", "EXPIRE",
         ];
-        table(&columns.map(left), all.rules.iter().map(row).collect())
+        let rules = table(&columns.map(left), all.rules.iter().map(row).collect());
+        match format_expiring(all.expiring.as_deref()) {
+            Some(rows) => format!("{}\n\n{rows}", rules.trim_end()),
+            None => rules,
+        }
     })
 }
 

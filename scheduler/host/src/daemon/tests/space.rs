@@ -35,7 +35,7 @@ fn build_rule(expire: Value) -> SetRule {
 
 fn preview(rig: &Rig, expire: Value) -> Vec<(UsageKind, String)> {
     let shown = rig.ask(calls::preview_rule(&build_rule(expire))).unwrap();
-    let kinds = shown.expiring.into_iter();
+    let kinds = shown.expiring.unwrap().into_iter();
     kinds.map(|one| (one.kind, one.names.join(" "))).collect()
 }
 

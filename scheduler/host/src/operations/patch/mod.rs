@@ -29,6 +29,7 @@ use crate::host::Host;
 use crate::operations::changes::load_visible_root;
 use crate::operations::checkpoint::find_newest_checkpoint;
 use crate::operations::present::{Access, save_present};
+use crate::operations::uses::note_use;
 use crate::sandbox::Sandbox;
 use crate::store::transfer::source_error;
 
@@ -56,6 +57,7 @@ pub(crate) async fn make_patch(
     let sandbox = host.sandboxes.look_up(which).await?;
     let dir = query.dir.unwrap_or_else(|| "/".into());
     let dir = locate_dir(&sandbox, dir)?;
+    note_use(host, sandbox.id).await?;
     sandbox.wait_for_deferred_checkpoint().await;
     let store = &host.store;
     let (from, before) = store.resolve_checkpoint(sandbox.id, &query.from).await?;

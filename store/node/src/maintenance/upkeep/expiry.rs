@@ -1,6 +1,6 @@
 //! Lets turns, resting sandboxes and tombstones expire, in the shards that this node leads.
 //!
-//! [`Ages`] decides. Each command names the state on which it was decided, so a shard refuses it if
+//! [`Ages`] and [`Rest`] decide, with the agreed time. Each command names the state on which it was decided, so a shard refuses it if
 //! labels or checkpoints have changed meanwhile.
 
 use std::collections::HashMap;
@@ -8,22 +8,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tidepool_proto::api::retention::Expiry;
 use tidepool_proto::api::space::UsageKind;
 use tidepool_proto::features::Feature;
 use tidepool_proto::turn::TurnRecord;
 use tidepool_proto::{GcRound, GroupId, SandboxId, TurnNo};
 use tidepool_store_client::event_queue::NewEvent;
 use tidepool_store_client::operator::retention::fetch_rules;
+use tidepool_store_state_machine::agreed_time::AgreedTime;
 use tidepool_store_state_machine::expiry::{Ages, is_turn_needed};
 use tidepool_store_state_machine::keys::{self, Table};
 use tidepool_store_state_machine::rest::Rest;
 use tidepool_store_state_machine::retention::{RetentionRules, SandboxHistory, decode_labels};
+use tidepool_store_state_machine::rule_changes::RuleChanges;
 use tidepool_store_state_machine::{KvRead, Reply, SandboxState, Tombstone, gc, op};
 
 use super::group::{Failures, LocalGroup, leads_group, load_local_rules, skip_outdated};
 use crate::context::NodeContext;
-use crate::replication::driver::now_ms;
 use crate::request_error::RequestError;
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -43,12 +43,19 @@ struct OldTurns {
 enum Step {
     MarkTurn,
     ExpireTurns(OldTurns),
-    /// Begins the time of a snapshot or a template whose last use is unknown.
+    /// Begins the time of a resting sandbox whose last use has no time.
     MarkUse,
     ExpireSandbox {
         edits: u64,
         rest: Rest,
     },
+}
+
+/// The facts outside a shard on which its steps rest.
+struct Basis {
+    rules: RetentionRules,
+    changes: RuleChanges,
+    time: AgreedTime,
 }
 
 /// The expiries that are complete. They are not searched again.
@@ -93,7 +100,8 @@ impl Expirer {
 
     async fn run_pass(&self, completed: &mut Completed) -> Result<(), RequestError> {
         let context = &self.context;
-        if !context.features.is_agreed(Feature::Expiry) {
+        // Before that agreement, uses go unnoted, and ages rest on one clock.
+        if !context.features.is_agreed(Feature::LastUse) {
             return Ok(());
         }
         let rules = context.run_blocking(load_local_rules).await?;
@@ -121,9 +129,18 @@ impl Expirer {
         let context = &self.context;
         let mut after = Some(Vec::new());
         while let Some(from) = after {
-            // This node's replica of the rules may be behind.
+            // This node's replica of the rules may be behind. Their changes are read after them.
             let rules = fetch_rules(&context.client).await?;
-            let plan = move |c: &NodeContext| plan_page(&LocalGroup(c, group), &rules, &from);
+            let changes = context.client.read_rule_changes().await?;
+            let Some(time) = context.time.read() else {
+                break;
+            };
+            let basis = Basis {
+                rules,
+                changes,
+                time,
+            };
+            let plan = move |c: &NodeContext| plan_page(&LocalGroup(c, group), &basis, &from);
             let page = context.read_group(group, plan).await?;
             for (id, step) in page.steps {
                 match step {
@@ -230,12 +247,15 @@ impl Expirer {
             ))
         };
         let (gc, ages) = context.run_blocking(read).await?;
+        let Some(time) = context.time.read() else {
+            return Ok(());
+        };
         // Before the first collection, no tombstone is older than the fence.
-        if gc.round > GcRound::FIRST && ages.needs_mark(gc.round.0, lifetime_ms, now_ms()) {
+        if gc.round > GcRound::FIRST && ages.needs_mark(gc.round.0, lifetime_ms, time.latest_ms) {
             let mark = op::Op::MarkRound(op::MarkRound {});
             context.propose_deleting(group, mark).await?;
         }
-        let expired = ages.find_expired_count(lifetime_ms, now_ms());
+        let expired = ages.find_expired_count(lifetime_ms, time.find_now_ms(lifetime_ms));
         let before_round = expired.unwrap_or(0).min(gc.fence.0);
         if before_round <= completed.tombstones.get(&group).copied().unwrap_or(0) {
             return Ok(());
@@ -272,14 +292,14 @@ struct PlannedPage {
 
 fn plan_page(
     shard: &LocalGroup<'_>,
-    rules: &RetentionRules,
+    basis: &Basis,
     after: &[u8],
 ) -> Result<PlannedPage, RequestError> {
     let rows = shard.read_page(&keys::table(Table::Sandbox), after, PAGE)?;
     let mut steps = Vec::new();
     for (key, row) in &rows {
         if let Ok(id) = key[..].try_into().map(SandboxId) {
-            let planned = plan_sandbox(shard, rules, id, &SandboxState::decode(row)?)?;
+            let planned = plan_sandbox(shard, basis, id, &SandboxState::decode(row)?)?;
             steps.extend(planned.into_iter().map(|step| (id, step)));
         }
     }
@@ -287,14 +307,13 @@ fn plan_page(
     Ok(PlannedPage { steps, last })
 }
 
-/// Returns the times of the rule that applies to a sandbox.
-pub(crate) fn find_expiry(
+/// Loads the parts of a sandbox that select its rule.
+pub(crate) fn load_scopes(
     shard: &dyn KvRead,
-    rules: &RetentionRules,
     id: SandboxId,
     sandbox: &SandboxState,
-) -> Result<Expiry, RequestError> {
-    let history = SandboxHistory {
+) -> Result<SandboxHistory, RequestError> {
+    Ok(SandboxHistory {
         id,
         name: sandbox.name.clone(),
         domain: Some(sandbox.domain.clone()),
@@ -302,37 +321,38 @@ pub(crate) fn find_expiry(
         changes: sandbox.changes,
         head: sandbox.head,
         checkpoints: Vec::new(),
-    };
-    let expire = rules.find_rule(&history).map(|rule| rule.expire);
-    Ok(expire.unwrap_or_default())
+    })
 }
 
 /// `sandbox` is read before the other rows, so that its count of edits covers them.
 fn plan_sandbox(
     shard: &LocalGroup<'_>,
-    rules: &RetentionRules,
+    basis: &Basis,
     id: SandboxId,
     sandbox: &SandboxState,
 ) -> Result<Vec<Step>, RequestError> {
-    let (expire, now_ms) = (find_expiry(shard, rules, id, sandbox)?, now_ms());
-    let (ages, edits) = (
-        Ages::load(shard, &keys::sandbox_ages(&id))?,
-        sandbox.count_edits(),
-    );
+    let (history, time) = (load_scopes(shard, id, sandbox)?, &basis.time);
+    let rule = basis.rules.find_rule(&history);
+    let expire = rule.map(|rule| rule.expire).unwrap_or_default();
+    let ages = Ages::load(shard, &keys::sandbox_ages(&id))?;
+    let edits = sandbox.count_edits();
     let mut steps = Vec::new();
     if expire.removes_sandboxes()
         && let Some(rest) = Rest::load(shard, &id, sandbox)?
     {
+        let lifetimes = rest.find_lifetimes(&history, &basis.rules, &basis.changes);
+        let wait_ms = lifetimes.find_wait_ms(rest.since_ms, time);
         let kept = keys::of_sandbox(Table::Keep, &id);
-        if rest.is_due(&expire, now_ms) && shard.read_page(&kept, &[], 1)?.is_empty() {
+        if wait_ms == Some(0) && shard.read_page(&kept, &[], 1)?.is_empty() {
             return Ok(vec![Step::ExpireSandbox { edits, rest }]);
         }
-        let lacks_mark = rest.since_ms.is_none() && rest.find_lifetime_ms(&expire) > 0;
+        let lacks_mark = rest.since_ms.is_none() && wait_ms.is_some();
         steps.extend(lacks_mark.then_some(Step::MarkUse));
     }
     if expire.turns_ms > 0 && sandbox.turns > 0 {
-        let needs_mark = ages.needs_mark(sandbox.last_turn.0, expire.turns_ms, now_ms);
+        let needs_mark = ages.needs_mark(sandbox.last_turn.0, expire.turns_ms, time.latest_ms);
         steps.extend(needs_mark.then_some(Step::MarkTurn));
+        let now_ms = time.find_now_ms(expire.turns_ms);
         let last = ages.find_expired_count(expire.turns_ms, now_ms).map(TurnNo);
         steps.extend(last.map(|last| Step::ExpireTurns(OldTurns { last, edits })));
     }

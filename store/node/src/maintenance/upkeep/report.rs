@@ -8,6 +8,7 @@ use tidepool_proto::features::describe_release;
 
 use super::disk::DiskState;
 use super::group::load_local_rules;
+use super::pauses::{describe_clock, find_pause};
 use super::scrubs::ScrubState;
 use crate::context::NodeContext;
 use crate::maintenance::gc::load_report;
@@ -38,7 +39,9 @@ pub(super) fn build_report(
 ) -> Result<UpkeepReport, RequestError> {
     let (disk, scrub) = (observed.disk, &observed.scrub.last);
     let node = format!("store node {}", context.node_id);
-    let rules = load_local_rules(context)?.rules;
+    let rules = load_local_rules(context)?;
+    let expiry_pause = find_pause(context, &rules)?;
+    let rules = rules.rules;
     let collection = load_report(context)?;
     let automatic_rules = rules.iter().filter(|rule| rule.auto).count() as u64;
     let manual_rules = rules.len() as u64 - automatic_rules;
@@ -56,11 +59,13 @@ pub(super) fn build_report(
             "run `tidepool retention plan` and `apply`, or set them again with --auto",
         ));
     }
-    conditions.extend(describe_collection(&collection, &observed, now_ms()));
+    let now_ms = context.time.read_stamp_ms().unwrap_or_else(now_ms);
+    conditions.extend(describe_collection(&collection, &observed, now_ms));
     conditions.extend(describe_damage(&node, scrub, observed.scrub.damage_ms));
     conditions.extend(context.events.describe_delay(&node));
     conditions.extend(observed.mending.clone());
     conditions.extend(describe_removal(context));
+    conditions.extend(describe_clock(context, &node));
     Ok(UpkeepReport {
         status: UpkeepStatus {
             free_bytes: disk.free_bytes,
@@ -69,8 +74,11 @@ pub(super) fn build_report(
             manual_rules,
             collected_ms: collection.ended_ms,
             scrubbed_ms: scrub.ended_ms,
+            expiry_pause,
         },
         expires_sandboxes: rules.iter().any(|rule| rule.expire.removes_sandboxes()),
+        expires_images: rules.iter().any(|rule| rule.expire.images_ms > 0),
+        agreed_ms: context.time.read_stamp_ms(),
         warnings: conditions.iter().map(Condition::to_sentence).collect(),
         conditions,
         releases: [(context.node_id.0, describe_release())].into(),

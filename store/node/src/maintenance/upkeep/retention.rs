@@ -9,17 +9,21 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use tidepool_proto::api::retention::{Keep, Scope, SetRule};
+use tidepool_proto::features::Feature;
 use tidepool_proto::{GroupId, SandboxId};
 use tidepool_store_client::SandboxRecord;
 use tidepool_store_client::operator::histories::{
     FetchedHistory, fetch_history, remove_while_unedited,
 };
 use tidepool_store_client::operator::retention::{fetch_rules, set_rule};
+use tidepool_store_state_machine::op;
 use tidepool_store_state_machine::retention::{RetentionRules, select_automatic_removals};
+use tidepool_store_state_machine::rule_changes::RuleChanges;
 
 use super::group::{Failures, leads_group, load_local_rules};
-use super::images::expire_images;
+use super::images::{ImageUsers, expire_images};
 use super::removal_tally::RemovalTally;
+use crate::cluster_time::read_uptime_ms;
 use crate::context::NodeContext;
 use crate::replication::driver::now_ms;
 use crate::request_error::RequestError;
@@ -114,6 +118,8 @@ impl Retainer {
             *known = KnownHistories::default();
             return Ok(());
         }
+        self.stamp_rule_changes().await?;
+        let listed_ms = read_uptime_ms();
         let mut rules = context.run_blocking(load_local_rules).await?;
         if rules.has_automatic() {
             rules = context.read_group(GroupId::META, load_local_rules).await?;
@@ -122,9 +128,23 @@ impl Retainer {
         } else {
             *known = KnownHistories::default();
         }
-        let images = known.by_sandbox.values().filter_map(|h| h.image.clone());
-        if expire_images(context, rules, images.collect::<BTreeSet<_>>()).await? {
+        let users = ImageUsers::collect(context, listed_ms, known.by_sandbox.values());
+        if expire_images(context, rules, users).await? {
             self.has_removed.store(true, Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Begins the pause of the changes that were made while the clocks did not agree.
+    async fn stamp_rule_changes(&self) -> Result<(), RequestError> {
+        let context = &self.context;
+        let load = |context: &NodeContext| Ok(RuleChanges::load(&context.meta())?);
+        if context.run_blocking(load).await?.lacks_time()
+            && context.time.read().is_some()
+            && context.features.is_agreed(Feature::LastUse)
+        {
+            let mark = op::Op::MarkRules(op::MarkRules {});
+            context.propose_deleting(GroupId::META, mark).await?;
         }
         Ok(())
     }
@@ -174,7 +194,14 @@ impl Retainer {
         let context = &self.context;
         let fetched = known.by_sandbox.values();
         let histories: Vec<_> = fetched.clone().map(|f| f.history.clone()).collect();
-        let removals = select_automatic_removals(rules, &histories, now_ms(), min_age_ms);
+        // Without an agreed time, each checkpoint counts as young enough for `--keep-within`.
+        let longest_ms = rules.rules.iter().map(|rule| rule.keep.within_ms).max();
+        let now_ms = match (context.time.read(), longest_ms.unwrap_or(0)) {
+            (_, 0) => now_ms(),
+            (Some(time), longest_ms) => time.find_now_ms(longest_ms),
+            (None, _) => 0,
+        };
+        let removals = select_automatic_removals(rules, &histories, now_ms, min_age_ms);
         for (FetchedHistory { history, turns, .. }, due) in fetched.zip(removals) {
             if due.is_empty() {
                 continue;

@@ -11,7 +11,7 @@ from tidepool.adapters.deepagents import TidepoolBackend
 
 def main(image: str, model: str | BaseChatModel) -> str:
     with Client() as client, client.create(image) as sandbox:
-        agent = create_deep_agent(model, backend=TidepoolBackend(sandbox))
+        agent = create_deep_agent(model, backend=TidepoolBackend(sandbox, raise_on_mask=True))
         agent.invoke({"messages": "Compute 6 * 7 in the shell, and write it to /answer."})
         return sandbox.files.read("/answer").decode()
 

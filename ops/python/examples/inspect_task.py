@@ -1,6 +1,6 @@
 """An evaluation whose samples resume with their processes.
 
-usage: inspect eval inspect_task.py -T image=IMAGE --model PROVIDER/MODEL
+usage: inspect eval inspect_task.py -T image=IMAGE --model PROVIDER/MODEL --retry-on-error=3
        inspect eval-retry logs/LOG.eval
 """
 
@@ -21,7 +21,7 @@ def keep_number(image: str) -> Task:
         dataset=[Sample(prompt, target="42")],
         solver=react(tools=[bash()]),
         scorer=includes(),
-        sandbox=SandboxEnvironmentSpec("tidepool", TidepoolConfig(image=image)),
+        sandbox=SandboxEnvironmentSpec("tidepool", TidepoolConfig(image=image, raise_on_mask=True)),
         # The empty list turns off inspect's own copy of the files.
         checkpoint=CheckpointConfig(trigger=TurnInterval(1), sandbox_paths={"default": []}),
         on_checkpoint=checkpoint_sandbox,

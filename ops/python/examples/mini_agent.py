@@ -12,7 +12,8 @@ ENVIRONMENT = "tidepool.adapters.mini_swe_agent.TidepoolEnvironment"
 
 
 def main(image: str, model: Model) -> str:
-    environment = get_environment({"environment_class": ENVIRONMENT, "image": image})
+    settings = {"environment_class": ENVIRONMENT, "image": image, "raise_on_mask": True}
+    environment = get_environment(settings)
     agent = DefaultAgent(model, environment, **get_config_from_spec("mini.yaml")["agent"])
     agent.run("Compute 6 * 7 in the shell, and write it to /answer.")
     return environment.execute({"command": "cat /answer"})["output"]

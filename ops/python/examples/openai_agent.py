@@ -15,7 +15,7 @@ async def main(image: str, model: str | Model) -> RunResult:
     manifest = Manifest(entries={"question": File(content=b"6 * 7")})
     agent = SandboxAgent(name="calculator", model=model, default_manifest=manifest)
     async with AsyncClient() as client:
-        options = TidepoolOptions(image=image)
+        options = TidepoolOptions(image=image, raise_on_mask=True)
         sandbox = SandboxRunConfig(client=TidepoolSandboxClient(client), options=options)
         prompt = "Compute the term in the file `question`."
         return await Runner.run(agent, prompt, run_config=RunConfig(sandbox=sandbox))

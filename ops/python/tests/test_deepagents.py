@@ -3,10 +3,13 @@
 import deep_agent
 import pytest
 from cluster import IMAGE, kill_sandbox, long
+from deepagents import create_deep_agent
 from langchain_core.language_models import GenericFakeChatModel
 from langchain_core.messages import AIMessage
 from langchain_tests.integration_tests import SandboxIntegrationTests
+from masking import REASON, mask_sandbox
 
+from tidepool import MaskedError
 from tidepool.adapters.deepagents import TidepoolBackend
 
 # These tests contradict the protocol of deepagents, in methods that every backend inherits.
@@ -54,3 +57,23 @@ def test_example_runs_its_tool_in_the_sandbox():
     call = {"id": "1", "name": "execute", "args": {"command": "echo $((6 * 7)) >/answer"}}
     model = ScriptedModel(messages=iter([AIMessage("", tool_calls=[call]), "done"]))
     assert deep_agent.main(IMAGE, model) == "42\n"
+
+
+def test_failed_read_brings_the_mask(sandbox):
+    backend = TidepoolBackend(sandbox)
+    mask_sandbox(sandbox)
+    assert backend.download_files(["/absent"])[0].error == "file_not_found"
+    assert backend.masked
+
+
+@pytest.mark.parametrize(
+    ("tool", "arguments"),
+    [("execute", {"command": "true"}), ("read_file", {"file_path": "/etc/passwd"})],
+)
+def test_masked_run_ends_with_an_error(sandbox, tool, arguments):
+    call = {"id": "1", "name": tool, "args": arguments}
+    model = ScriptedModel(messages=iter([AIMessage("", tool_calls=[call]), "done"]))
+    agent = create_deep_agent(model, backend=TidepoolBackend(sandbox, raise_on_mask=True))
+    mask_sandbox(sandbox)
+    with pytest.raises(MaskedError, match=REASON):
+        agent.invoke({"messages": "Begin."})

@@ -1,15 +1,25 @@
 import asyncio
 import os
+from collections import Counter
+from contextlib import suppress
 
 import inspect_ai
 import pytest
 from cluster import IMAGE, long
 from inspect_ai.dataset import Sample
 from inspect_ai.model import ModelOutput, ModelUsage, get_model
+from inspect_ai.scorer import includes
+from inspect_ai.solver import solver
+from inspect_ai.util import LimitExceededError, SandboxEnvironmentSpec, sandbox, time_limit
 from inspect_ai.util._restic import resolver
 from inspect_task import keep_number
+from masking import REASON, mask_sandbox
 
-from tidepool.adapters.inspect_ai import TidepoolEnvironment, skips_untouched_servers
+from tidepool.adapters.inspect_ai import (
+    TidepoolConfig,
+    TidepoolEnvironment,
+    skips_untouched_servers,
+)
 from tidepool.adapters.turns import read_turn_options
 
 SET = "tmux new -d bash --norc; tmux send 'x=21; tmux wait -S set' Enter; tmux wait set"
@@ -71,6 +81,75 @@ def test_sample_without_checkpoints_leaves_no_sandbox(client, tmp_path, monkeypa
     task = inspect_ai.Task([sample], solver=[], sandbox="tidepool")
     [log] = inspect_ai.eval(task, model="mockllm/model", log_dir=str(tmp_path))
     assert log.status == "success", log.error
+    assert list_samples(client) == []
+
+
+async def call_after_mask(way):
+    await asyncio.to_thread(mask_sandbox, sandbox().as_type(TidepoolEnvironment).sandbox)
+    match way:
+        case "command" | "always":
+            await sandbox().exec(["true"])
+        case "failed":
+            with suppress(FileNotFoundError):
+                await sandbox().read_file("/absent")
+        case "cancelled" | "always-cancelled":
+            with suppress(LimitExceededError), time_limit(1):
+                await sandbox().exec(["sleep", "infinity"])
+        case "swallowed":
+            with suppress(Exception):
+                await sandbox().write_file("/answer", "42")
+
+
+def evaluate_with_masks(ways, config, log_dir, **options):
+    """Masks the first attempt of each sample but `wrong`. The scorer asks no sandbox."""
+    attempts, was_recorded = Counter(), {}
+
+    async def solve(state, _):
+        way = state.sample_id
+        attempts[way] += 1
+        if way.startswith("always") or (attempts[way] == 1 and way != "wrong"):
+            await call_after_mask(way)
+            was_recorded[way] = state.store.get("tidepool", {}).get("masked", False)
+        else:
+            answer = "41" if way == "wrong" else "42"
+            state.output.completion = (await sandbox().exec(["echo", answer])).stdout
+        return state
+
+    task = inspect_ai.Task(
+        [Sample("nothing", target="42", id=way) for way in ways],
+        solver=solver(name="solve")(lambda: solve)(),
+        scorer=includes(),
+        sandbox=SandboxEnvironmentSpec("tidepool", config),
+    )
+    [log] = inspect_ai.eval(task, model="mockllm/model", log_dir=str(log_dir), **options)
+    assert log.status == "success", log.error
+    return log, attempts, was_recorded
+
+
+MASKED_WAYS = ["command", "failed", "cancelled", "swallowed", "finished"]
+
+
+def test_store_has_the_mask_after_each_call_and_before_the_removal(tmp_path):
+    log, _, was_recorded = evaluate_with_masks(MASKED_WAYS, TidepoolConfig(image=IMAGE), tmp_path)
+    assert was_recorded == {way: way != "finished" for way in MASKED_WAYS}
+    for sample in log.samples:
+        assert sample.error is None and sample.store["tidepool"]["masked"], sample.id
+
+
+@pytest.mark.parametrize("by_variable", [False, True])
+def test_masked_samples_are_retried_or_left_out_of_the_mean(
+    client, tmp_path, monkeypatch, by_variable
+):
+    monkeypatch.setenv("TIDEPOOL_RAISE_ON_MASK", str(by_variable))
+    config = TidepoolConfig(image=IMAGE, raise_on_mask=not by_variable)
+    dropped = ["always", "always-cancelled"]
+    ways = [*MASKED_WAYS, *dropped, "wrong"]
+    options = {"retry_on_error": 1, "fail_on_error": False}
+    log, attempts, _ = evaluate_with_masks(ways, config, tmp_path, **options)
+    assert attempts == {way: 1 if way == "wrong" else 2 for way in ways}
+    assert log.results.scores[0].metrics["accuracy"].value == pytest.approx(5 / 6)
+    errors = {sample.id: sample.error.message for sample in log.samples if sample.error}
+    assert sorted(errors) == dropped and all(REASON in text for text in errors.values())
     assert list_samples(client) == []
 
 

@@ -1,10 +1,12 @@
 import mini_agent
 import pytest
 from cluster import IMAGE
+from masking import REASON, mask_sandbox
+from minisweagent.agents.default import DefaultAgent
 from minisweagent.models.test_models import DeterministicModel, make_output
 from minisweagent.run.benchmarks.swebench import get_sb_environment
 
-from tidepool import NotFoundError
+from tidepool import MaskedError, NotFoundError
 from tidepool.adapters.mini_swe_agent import SUBMIT_LINE, TidepoolEnvironment
 
 
@@ -32,6 +34,19 @@ def test_trajectory_has_the_mask():
     environment.sandbox.rollback("@1")
     environment.sandbox.exec("touch /a", key="k")
     assert environment.serialize()["info"]["tidepool"]["masked"] is True
+    environment.cleanup()
+
+
+def test_masked_run_ends_with_an_error_in_place_of_its_submission():
+    environment = TidepoolEnvironment(image=IMAGE, raise_on_mask=True)
+    model = DeterministicModel(outputs=[make_output("", [{"command": f"echo {SUBMIT_LINE}"}])])
+    agent = DefaultAgent(model, environment, system_template="", instance_template="")
+    environment.get_template_vars()
+    mask_sandbox(environment.sandbox)
+    with pytest.raises(MaskedError, match=REASON):
+        agent.run()
+    info = agent.serialize()["info"]
+    assert (info["exit_status"], info["tidepool"]["masked"]) == ("MaskedError", True)
     environment.cleanup()
 
 

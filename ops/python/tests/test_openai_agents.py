@@ -5,11 +5,13 @@ from pathlib import Path
 
 import openai_agent
 import pytest
-from agents.sandbox import errors
+from agents import RunConfig, Runner, UserError
+from agents.sandbox import SandboxAgent, SandboxRunConfig, errors
 from agents.sandbox.snapshot import LocalSnapshotSpec
 from agents.testing import ScriptedModel, assistant_message, function_call
 from cluster import IMAGE
 from counter import PORT, ask_counter, start_counter
+from masking import REASON, mask_sandbox
 
 from tidepool.adapters.openai_agents import TidepoolOptions, TidepoolSandboxClient
 
@@ -55,4 +57,33 @@ async def test_session_switches_users_and_raises_the_errors_of_the_sdk(async_cli
         await session.exec("ln -s /etc/passwd outside")
         with pytest.raises(errors.InvalidManifestPathError):
             await session.read(Path("outside"))
+    await provider.delete(session)
+
+
+@pytest.mark.parametrize("way", ["cancelled", "shutdown", "deleted"])
+async def test_state_has_the_mask_without_a_result(async_client, way):
+    provider = TidepoolSandboxClient(async_client)
+    session = await provider.create(options=TidepoolOptions(image=IMAGE))
+    await session.start()
+    await asyncio.to_thread(mask_sandbox, session._inner.sandbox)
+    if way == "cancelled":
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(session.exec("sleep infinity"), 1)
+    elif way == "shutdown":
+        await session.shutdown()
+    assert session.state.masked == (way != "deleted")
+    await provider.delete(session)
+    assert session.state.masked
+
+
+async def test_masked_run_ends_with_an_error(async_client):
+    provider = TidepoolSandboxClient(async_client)
+    session = await provider.create(options=TidepoolOptions(image=IMAGE, raise_on_mask=True))
+    await session.start()
+    call = function_call("exec_command", {"cmd": "true"}, call_id="1")
+    agent = SandboxAgent(name="a", model=ScriptedModel([[call], [assistant_message("done")]]))
+    config = RunConfig(sandbox=SandboxRunConfig(session=session))
+    await asyncio.to_thread(mask_sandbox, session._inner.sandbox)
+    with pytest.raises(UserError, match=REASON):
+        await Runner.run(agent, "Begin.", run_config=config)
     await provider.delete(session)

@@ -7,7 +7,8 @@ from contextlib import AsyncExitStack, suppress
 
 import pytest
 
-from tidepool import AsyncClient, UnavailableError, watchdog
+from tidepool import AsyncClient, MaskedError, UnavailableError, watchdog
+from tidepool.adapters import masks
 
 HANGS = None
 SANDBOX = {"id": "a", "name": "a"}
@@ -127,3 +128,40 @@ async def test_forks_wait_for_room_or_name_its_lack(connect, wait):
             await forking
         assert raised.value.reason == "no_room"
     assert host.asked["f-2"] == (0 if wait else 1), "a failure removes the other forks"
+
+
+class ListRecord:
+    incidents = ()
+
+    def load(self):
+        return self.incidents
+
+    def save(self, incidents):
+        self.incidents = incidents
+
+
+@pytest.mark.parametrize("error", [None, MaskedError])
+async def test_mask_that_no_look_brings_counts_until_a_later_look_or_for_good_once_raised(
+    connect, monkeypatch, error
+):
+    monkeypatch.setattr(masks, "LOOK_TIME_S", 1)
+    info = dict(SANDBOX)
+    routes = {"paths": {"/v1/sandboxes/{sandbox}/mask": {}}}
+    client = await connect(ScriptedHost(lambda word: (200, info if word == "a" else routes)))
+    sandbox, record = await client.get("a"), ListRecord()
+    keeper = masks.MaskKeeper(record, error)
+    with pytest.raises(error or OSError):
+        async with keeper.watch(sandbox):
+            raise OSError
+    assert [(one.kind, one.masked) for one in record.incidents] == [("mask_unknown", True)]
+    monkeypatch.undo()
+    info["mask"] = []
+    await keeper.look(sandbox, may_raise=False)
+    assert bool(record.incidents) == bool(error)
+
+
+async def test_host_without_masks_leaves_no_doubt(connect):
+    client = await connect(ScriptedHost(lambda word: (200, SANDBOX if word == "a" else {})))
+    sandbox = await client.get("a")
+    await masks.MaskKeeper(None, MaskedError).look(sandbox)
+    assert not sandbox.masked

@@ -3,8 +3,9 @@
 from deepagents.backends.protocol import ExecuteResponse, FileDownloadResponse, FileUploadResponse
 from deepagents.backends.sandbox import BaseSandbox
 
-from .. import Incident, Sandbox
+from .. import Incident, MaskedError, Sandbox
 from . import MAX_OUTPUT_BYTES, merge_output
+from .masks import MaskKeeper
 
 FILE_ERRORS = {
     FileNotFoundError: "file_not_found",
@@ -15,11 +16,17 @@ FILE_ERRORS = {
 
 
 class TidepoolBackend(BaseSandbox):
-    """The image needs bash, grep and python3. The caller removes the sandbox."""
+    """The image needs bash, grep and python3. The caller removes the sandbox.
 
-    def __init__(self, sandbox: Sandbox, *, timeout: int = 30 * 60) -> None:
+    With `raise_on_mask`, each call in a masked sandbox raises `MaskedError`, which ends the run.
+    """
+
+    def __init__(
+        self, sandbox: Sandbox, *, timeout: int = 30 * 60, raise_on_mask: bool = False
+    ) -> None:
         self.sandbox = sandbox
         self._timeout = timeout
+        self._mask = MaskKeeper(None, MaskedError if raise_on_mask else None)
 
     @property
     def id(self) -> str:
@@ -27,17 +34,18 @@ class TidepoolBackend(BaseSandbox):
 
     @property
     def incidents(self) -> tuple[Incident, ...]:
-        return self.sandbox.incidents
+        return self._mask.list_incidents(self.sandbox)
 
     @property
     def masked(self) -> bool:
         """The machine may have changed a result. The harness's own results have no such field."""
-        return self.sandbox.masked
+        return any(incident.masked for incident in self.incidents)
 
     def execute(self, command: str, *, timeout: int | None = None) -> ExecuteResponse:
         timeout = self._timeout if timeout is None else timeout
         argv = merge_output(["bash", "-c", command])
-        result = self.sandbox.exec(argv, timeout=timeout or None, max_output=MAX_OUTPUT_BYTES)
+        with self._mask.watch_blocking(self.sandbox):
+            result = self.sandbox.exec(argv, timeout=timeout or None, max_output=MAX_OUTPUT_BYTES)
         note = f"\nThe command timed out after {timeout} seconds." if result.timed_out else ""
         output = result.text + result.error_text + note
         return ExecuteResponse(output, result.code, result.truncated)
@@ -52,7 +60,8 @@ class TidepoolBackend(BaseSandbox):
         if not path.startswith("/"):
             return FileUploadResponse(path, error="invalid_path")
         try:
-            self.sandbox.files.write(path, content)
+            with self._mask.watch_blocking(self.sandbox):
+                self.sandbox.files.write(path, content)
         except OSError as error:
             return FileUploadResponse(path, error=FILE_ERRORS.get(type(error), str(error)))
         return FileUploadResponse(path)
@@ -61,6 +70,7 @@ class TidepoolBackend(BaseSandbox):
         if not path.startswith("/"):
             return FileDownloadResponse(path, error="invalid_path")
         try:
-            return FileDownloadResponse(path, self.sandbox.files.read(path))
+            with self._mask.watch_blocking(self.sandbox):
+                return FileDownloadResponse(path, self.sandbox.files.read(path))
         except OSError as error:
             return FileDownloadResponse(path, error=FILE_ERRORS.get(type(error), str(error)))

@@ -3,6 +3,10 @@
 import asyncio
 import json
 import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -22,15 +26,17 @@ from .. import (
     AsyncSandbox,
     ImageInfo,
     InvalidError,
+    MaskedError,
     NotFoundError,
     Project,
 )
 from ..egress import EgressPolicy
 from ..forks import make_name
-from ..incidents import merge_incidents, parse_incidents
+from ..incidents import parse_incidents
 from ..records import Json
 from . import MAX_OUTPUT_BYTES, TTL_S, describe_incidents
 from .harbor_compose import ComposeTask, read_task
+from .masks import Incidents, MaskKeeper
 from .service import inherit_healthcheck, wait_until_healthy
 from .turns import Durability, ModelServers, select_turn_options
 
@@ -41,6 +47,24 @@ _build_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 def translate_policy(policy: NetworkPolicy) -> EgressPolicy:
     is_public = policy.network_mode == NetworkMode.PUBLIC
     return {"allow": policy.allowed_hosts, "allow_others": is_public}
+
+
+class RuntimeRequestError(MaskedError):
+    """Harbor knows errors only by name. After this one it retries, and counts no reward."""
+
+
+@dataclass(frozen=True)
+class IncidentFile:
+    """It lies beside the trial's result. A verifier may have its own environment."""
+
+    path: Path
+
+    def load(self) -> Incidents:
+        return parse_incidents(json.loads(self.path.read_text())) if self.path.exists() else ()
+
+    def save(self, incidents: Incidents) -> None:
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        self.path.write_text(json.dumps(describe_incidents(incidents), indent=2))
 
 
 class TidepoolOptions(EnvironmentOptions):
@@ -55,6 +79,9 @@ class TidepoolOptions(EnvironmentOptions):
     model_at: ModelServers = Field(
         default=(), description="The model servers of the installed agent, as HOST[:PORT]."
     )
+    raise_on_mask: bool = Field(
+        default=False, description="A masked trial fails with an error that Harbor retries."
+    )
 
 
 class TidepoolEnvironment(BaseEnvironment):
@@ -64,6 +91,8 @@ class TidepoolEnvironment(BaseEnvironment):
     options_model = TidepoolOptions
     options: TidepoolOptions
     _sandbox: AsyncSandbox | None = None
+    _cancelled_task: asyncio.Task[object] | None = None
+    """The task whose cancellation has become the error of a masked trial."""
 
     @staticmethod
     def type() -> str:
@@ -98,6 +127,28 @@ class TidepoolEnvironment(BaseEnvironment):
     def _files(self) -> AsyncFiles:
         """Transfers act as root, as `docker cp` does."""
         return self.sandbox.files.as_user("0")
+
+    @cached_property
+    def _mask(self) -> MaskKeeper:
+        record = IncidentFile(self.trial_paths.trial_dir / "tidepool-incidents.json")
+        return MaskKeeper(record, RuntimeRequestError if self.options.raise_on_mask else None)
+
+    @asynccontextmanager
+    async def _watch(self) -> AsyncIterator[None]:
+        try:
+            async with self._mask.watch(self.sandbox, replaces_cancel=True):
+                yield
+        except MaskedError:
+            if (task := asyncio.current_task()) and task.cancelling():
+                self._cancelled_task = task
+            raise
+
+    def _repeat_cancellation(self) -> None:
+        """A time limit has taken its cancellation back by now. That of Ctrl-C must end the job."""
+        task, stopping = self._cancelled_task, asyncio.current_task()
+        if task and task.cancelling() and stopping:
+            # Harbor swallows a cancellation that comes while it waits for `stop`.
+            stopping.add_done_callback(lambda _: task.get_loop().call_soon(task.cancel))
 
     @property
     def _compose_files(self) -> list[Path]:
@@ -184,11 +235,12 @@ class TidepoolEnvironment(BaseEnvironment):
             ttl=TTL_S,
             **select_turn_options(self.options),
         )
-        if entrypoint:
-            # The same command as in Harbor's Docker environment.
-            await self._sandbox.start([*entrypoint, "sh", "-c", "sleep infinity"])
-        if check:
-            await wait_until_healthy(self._sandbox, check)
+        async with self._watch():
+            if entrypoint:
+                # The same command as in Harbor's Docker environment.
+                await self._sandbox.start([*entrypoint, "sh", "-c", "sleep infinity"])
+            if check:
+                await wait_until_healthy(self._sandbox, check)
         await self.ensure_dirs(self._mount_targets(writable_only=True))
         await self._upload_environment_dir_after_start()
 
@@ -197,13 +249,19 @@ class TidepoolEnvironment(BaseEnvironment):
         return changes or self._network_is_allowlist
 
     async def _apply_network_policy(self, network_policy: NetworkPolicy) -> None:
-        await self.sandbox.egress.update_policy(**translate_policy(network_policy))
+        async with self._watch():
+            await self.sandbox.egress.update_policy(**translate_policy(network_policy))
 
     async def stop(self, delete: bool) -> None:
-        if self._sandbox is not None:
+        self._repeat_cancellation()
+        if (sandbox := self._sandbox) is not None:
             async with self._client:
-                await (self._sandbox.remove() if delete else self._sandbox.stop())
-            self._sandbox = None
+                try:
+                    await self._mask.look(sandbox, may_raise=False)
+                    await (sandbox.remove() if delete else sandbox.stop())
+                    self._sandbox = None
+                finally:
+                    self._mask.record(sandbox)
 
     async def exec(
         self,
@@ -237,36 +295,30 @@ class TidepoolEnvironment(BaseEnvironment):
     async def _run(
         self, argv: list[str], timeout_sec: int | None, user: str | int | None, options: Json
     ) -> ExecResult:
-        result = await self.sandbox.exec(
-            argv,
-            user=None if user is None else str(user),
-            timeout=timeout_sec or None,
-            max_output=MAX_OUTPUT_BYTES,
-            **options,
-        )
-        if result.incidents or result.mask:
-            self._record_incidents()
+        async with self._watch():
+            result = await self.sandbox.exec(
+                argv,
+                user=None if user is None else str(user),
+                timeout=timeout_sec or None,
+                max_output=MAX_OUTPUT_BYTES,
+                **options,
+            )
         if result.timed_out:
             # The same error as in Harbor's Docker environment.
             raise RuntimeError(f"Command timed out after {timeout_sec} seconds")
         return ExecResult(stdout=result.text, stderr=result.error_text, return_code=result.code)
 
-    def _record_incidents(self) -> None:
-        """Writes the mask beside the trial's result. A verifier may have its own environment."""
-        path = self.trial_paths.trial_dir / "tidepool-incidents.json"
-        earlier = parse_incidents(json.loads(path.read_text())) if path.exists() else ()
-        incidents = merge_incidents(earlier, self.sandbox.incidents)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(json.dumps(describe_incidents(incidents), indent=2))
-
     async def upload_file(self, source_path: Path | str, target_path: str) -> None:
-        await self._files.upload(source_path, target_path)
+        async with self._watch():
+            await self._files.upload(source_path, target_path)
 
     async def upload_dir(self, source_dir: Path | str, target_dir: str) -> None:
-        await self._files.upload_dir(source_dir, target_dir)
+        async with self._watch():
+            await self._files.upload_dir(source_dir, target_dir)
 
     async def download_file(self, source_path: str, target_path: Path | str) -> None:
-        await self._files.download(source_path, target_path)
+        async with self._watch():
+            await self._files.download(source_path, target_path)
 
     async def download_dir(self, source_dir: str, target_dir: Path | str) -> None:
         await self.service_download_dir(source_dir, target_dir)
@@ -277,13 +329,17 @@ class TidepoolEnvironment(BaseEnvironment):
     async def service_download_file(
         self, source_path: str, target_path: Path | str, *, service: str | None = None
     ) -> None:
-        await self._choose_files(service).download(source_path, target_path)
+        async with self._watch():
+            await self._choose_files(service).download(source_path, target_path)
 
     async def service_download_dir(
         self, source_dir: str, target_dir: Path | str, *, service: str | None = None
     ) -> None:
-        if skipped := await self._choose_files(service).download_dir(source_dir, target_dir):
+        async with self._watch():
+            skipped = await self._choose_files(service).download_dir(source_dir, target_dir)
+        if skipped:
             self.logger.warning("skipped unsafe entries of %s: %r", source_dir, skipped)
 
     async def stop_service(self, service: str) -> None:
-        await self.sandbox.stop_service(service)
+        async with self._watch():
+            await self.sandbox.stop_service(service)

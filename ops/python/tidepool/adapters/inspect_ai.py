@@ -2,8 +2,8 @@
 
 import errno
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -25,9 +25,9 @@ from inspect_ai.util import (
 from inspect_ai.util import SandboxEnvironmentLimits as Limits
 from pydantic import BaseModel
 
-from .. import AsyncClient, AsyncSandbox, InvalidError, UnavailableError
+from .. import AsyncClient, AsyncSandbox, InvalidError, MaskedError, UnavailableError
 from ..forks import make_name
-from ..incidents import merge_incidents, parse_incidents
+from ..incidents import parse_incidents
 from ..records import Json
 from . import TTL_S, adopt_sandbox, describe_incidents
 from .compose import (
@@ -38,8 +38,9 @@ from .compose import (
     read_now,
     read_service,
 )
+from .masks import Incidents, MaskKeeper
 from .service import ServiceImages, start_service
-from .turns import Durability, ModelServers, read_turn_options
+from .turns import Durability, ModelServers, read_turn_options, read_variable
 
 NAME_PREFIX = "inspect"
 STORE_KEY = "tidepool:checkpoint"
@@ -53,7 +54,7 @@ def skips_untouched_servers() -> bool:
 
 
 class TidepoolConfig(BaseModel, frozen=True, extra="forbid"):
-    """Arguments of `AsyncClient.create`."""
+    """Arguments of `AsyncClient.create`, and `raise_on_mask`."""
 
     image: str
     cwd: str | None = None
@@ -65,6 +66,24 @@ class TidepoolConfig(BaseModel, frozen=True, extra="forbid"):
     durability: Durability = "committed"
     agent: str | None = None
     model_at: ModelServers = ()
+    raise_on_mask: bool = False
+    """A masked sample fails with `MaskedError`. TIDEPOOL_RAISE_ON_MASK sets it for all tasks."""
+
+
+class StoreEntry:
+    """The store of a sample reaches its scorer and its log."""
+
+    def load(self) -> Incidents:
+        return parse_incidents(store().get("tidepool") or {})
+
+    def save(self, incidents: Incidents) -> None:
+        store().set("tidepool", describe_incidents(incidents))
+
+
+def make_mask_keeper(config: SandboxEnvironmentConfigType | None) -> MaskKeeper:
+    is_configured = isinstance(config, TidepoolConfig) and config.raise_on_mask
+    raises = read_variable("raise_on_mask", bool) or is_configured
+    return MaskKeeper(StoreEntry(), MaskedError if raises else None)
 
 
 def describe_config(config: str | ComposeConfig, metadata: dict[str, str]) -> Json:
@@ -149,6 +168,7 @@ class TidepoolEnvironment(SandboxEnvironment):
         self.is_resumable = False
         # All environments of the sample. They share the client and the sandbox.
         self.siblings = [self]
+        self._mask = make_mask_keeper(None)
 
     @classmethod
     def config_deserialize(cls, config: dict[str, Any]) -> TidepoolConfig:
@@ -176,17 +196,19 @@ class TidepoolEnvironment(SandboxEnvironment):
                 f"{task_name} has the sandbox configuration {config!r}; "
                 "pass a Dockerfile, a Compose file or a TidepoolConfig, or set TIDEPOOL_IMAGE"
             )
+        mask = make_mask_keeper(config)
         client = AsyncClient()
+        services: dict[str, str | None] = {"default": None}
         try:
             if isinstance(config, TidepoolConfig):
-                name = make_name(NAME_PREFIX)
-                created = await client.create(name=name, ttl=TTL_S, **config.model_dump())
-                return {"default": cls(client, created)}
-            images = _images_by_task.setdefault(task_name, ServiceImages())
-            created, services = await start_config(client, config, metadata, images)
+                settings = config.model_dump(exclude={"raise_on_mask"})
+                created = await client.create(name=make_name(NAME_PREFIX), ttl=TTL_S, **settings)
+            else:
+                images = _images_by_task.setdefault(task_name, ServiceImages())
+                created, services = await start_config(client, config, metadata, images)
             environments = {key: cls(client, created, member) for key, member in services.items()}
             for environment in environments.values():
-                environment.siblings = list(environments.values())
+                environment.siblings, environment._mask = list(environments.values()), mask
             return dict(environments)
         except BaseException:
             await client.close()
@@ -202,8 +224,11 @@ class TidepoolEnvironment(SandboxEnvironment):
     ) -> None:
         environment = next(iter(environments.values())).as_type(cls)
         async with environment.client:
-            # A provider is not told whether the sample failed and will be resumed.
-            await environment.sandbox.remove(keep_checkpoints=environment.is_resumable)
+            try:
+                await environment._mask.look(environment.sandbox, may_raise=not interrupted)
+            finally:
+                # A provider is not told whether the sample failed and will be resumed.
+                await environment.sandbox.remove(keep_checkpoints=environment.is_resumable)
 
     @classmethod
     async def cli_cleanup(cls, id: str | None) -> None:
@@ -218,6 +243,12 @@ class TidepoolEnvironment(SandboxEnvironment):
                     if (await ended.describe()).needs_restore:
                         await ended.remove()
 
+    @asynccontextmanager
+    async def _watch(self) -> AsyncIterator[None]:
+        async with self._mask.watch(self.sandbox, replaces_cancel=True):
+            with report_unavailable():
+                yield
+
     async def exec(
         self,
         cmd: list[str],
@@ -231,7 +262,7 @@ class TidepoolEnvironment(SandboxEnvironment):
     ) -> ExecResult[str]:
         limit = Limits.MAX_EXEC_OUTPUT_SIZE
         try:
-            with report_unavailable():
+            async with self._watch():
                 result = await self.sandbox.exec(
                     cmd,
                     input=input,
@@ -244,10 +275,6 @@ class TidepoolEnvironment(SandboxEnvironment):
                 )
         except InvalidError as error:
             return ExecResult(False, 126, "", str(error))
-        if incidents := (*result.mask, *result.incidents):
-            # The store of a sample reaches its scorer and its log. It may have several sandboxes.
-            earlier = parse_incidents(store().get("tidepool") or {})
-            store().set("tidepool", describe_incidents(merge_incidents(earlier, incidents)))
         if result.timed_out:
             message = f"the command timed out after {timeout} seconds"
             raise SandboxTimeoutError(message, result.text + result.error_text, reason="command")
@@ -258,13 +285,13 @@ class TidepoolEnvironment(SandboxEnvironment):
     async def write_file(
         self, file: str, contents: str | bytes, *, user: str | None = None
     ) -> None:
-        with report_unavailable():
+        async with self._watch():
             await self.sandbox.files.in_service(self.service).as_user(user).write(file, contents)
 
     async def read_file(self, file: str, text: bool = True, *, user: str | None = None) -> Any:
         files = self.sandbox.files.in_service(self.service).as_user(user)
         try:
-            with report_unavailable():
+            async with self._watch():
                 content = await files.read(file, max_bytes=Limits.MAX_READ_FILE_SIZE)
         except OSError as error:
             if error.errno == errno.EFBIG:
@@ -284,7 +311,8 @@ def report_unavailable() -> Iterator[None]:
 async def checkpoint_sandbox(state: TaskState) -> None:
     """For `Task(on_checkpoint=...)`: notes a checkpoint of the sandbox in the sample's store."""
     environment = sandbox().as_type(TidepoolEnvironment)
-    checkpoint = await environment.sandbox.checkpoint()
+    async with environment._mask.watch(environment.sandbox, replaces_cancel=True):
+        checkpoint = await environment.sandbox.checkpoint()
     state.store.set(STORE_KEY, {"sandbox": environment.sandbox.id, "checkpoint": checkpoint})
     for sibling in environment.siblings:
         sibling.is_resumable = True
@@ -304,4 +332,5 @@ async def resume_sandbox(state: TaskState, attempt: str) -> ResumeReport:
     for sibling in environment.siblings:
         sibling.sandbox, sibling.is_resumable = resumed, True
     await unused.remove()
+    environment._mask.record(resumed)
     return ResumeReport(transparent=True, data=saved)

@@ -13,10 +13,11 @@ from typing import Any
 from minisweagent.exceptions import Submitted
 from pydantic import BaseModel
 
-from .. import Client, InvalidError, Sandbox
+from .. import Client, InvalidError, MaskedError, Sandbox
 from ..blocking import is_loop_thread
 from ..forks import make_name
 from . import MAX_OUTPUT_BYTES, TTL_S, describe_incidents, merge_output
+from .masks import MaskKeeper
 from .turns import Durability, ModelServers, select_turn_options
 
 SUBMIT_LINE = "COMPLETE_TASK_AND_SUBMIT_FINAL_OUTPUT"
@@ -34,6 +35,8 @@ class TidepoolConfig(BaseModel):
     durability: Durability = "committed"
     agent: str | None = None
     model_at: ModelServers = ()
+    raise_on_mask: bool = False
+    """A masked run ends with the exit status `MaskedError`, and submits nothing."""
 
 
 class TidepoolEnvironment:
@@ -42,6 +45,7 @@ class TidepoolEnvironment:
             settings["image"] = image
         self.config = config = TidepoolConfig(**settings)
         forwarded = {name: os.environ[name] for name in config.forward_env if name in os.environ}
+        self._mask = MaskKeeper(None, MaskedError if config.raise_on_mask else None)
         client = Client()
         self.sandbox = client.create(
             config.image,
@@ -61,9 +65,10 @@ class TidepoolEnvironment:
         argv = merge_output([*self.config.interpreter, action.get("command", "")])
         timeout = timeout or self.config.timeout
         try:
-            result = self.sandbox.exec(
-                argv, cwd=cwd or None, timeout=timeout, max_output=MAX_OUTPUT_BYTES
-            )
+            with self._mask.watch_blocking(self.sandbox):
+                result = self.sandbox.exec(
+                    argv, cwd=cwd or None, timeout=timeout, max_output=MAX_OUTPUT_BYTES
+                )
         except (InvalidError, UnicodeEncodeError) as error:
             # The model can mend its command. A failure of the cluster still ends the run.
             reason = f"The command could not start: {error}"
@@ -86,11 +91,13 @@ class TidepoolEnvironment:
             "environment": self.config.model_dump(mode="json"),
             "environment_type": f"{type(self).__module__}.{type(self).__name__}",
         }
-        return {"info": {"config": config, "tidepool": describe_incidents(self.sandbox.incidents)}}
+        mask = describe_incidents(self._mask.list_incidents(self.sandbox))
+        return {"info": {"config": config, "tidepool": mask}}
 
     @cached_property
     def _uname(self) -> dict[str, str]:
-        values = self.sandbox.exec("for field in s n r v m; do uname -$field; done").text
+        with self._mask.watch_blocking(self.sandbox):
+            values = self.sandbox.exec("for field in s n r v m; do uname -$field; done").text
         names = ["system", "node", "release", "version", "machine"]
         return dict(zip(names, values.splitlines(), strict=False))
 

@@ -3,6 +3,7 @@
 import io
 import uuid
 from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
@@ -14,10 +15,10 @@ from agents.sandbox.snapshot import SnapshotBase, SnapshotSpec, resolve_snapshot
 from agents.sandbox.types import ExecResult, ExposedPortEndpoint, User
 from agents.sandbox.util.tar_utils import validate_tar_bytes
 
-from .. import AsyncClient, AsyncFiles, AsyncSandbox, Incident, NotFoundError
+from .. import AsyncClient, AsyncFiles, AsyncSandbox, Incident, MaskedError, NotFoundError
 from ..forks import make_name
-from ..incidents import merge_incidents
 from . import MAX_OUTPUT_BYTES, TTL_S, adopt_sandbox
+from .masks import Incidents, MaskKeeper
 from .turns import Durability, ModelServers, select_turn_options
 
 
@@ -32,6 +33,8 @@ class TidepoolOptions(BaseSandboxClientOptions):
     durability: Durability = "committed"
     agent: str | None = None
     model_at: ModelServers = ()
+    raise_on_mask: bool = False
+    """Each call in a masked session raises `MaskedError`, which ends the run."""
 
 
 class TidepoolState(SandboxSessionState):
@@ -43,6 +46,18 @@ class TidepoolState(SandboxSessionState):
     incidents: tuple[Incident, ...] = ()
 
 
+@dataclass(frozen=True)
+class StateRecord:
+    session: "TidepoolSession"
+
+    def load(self) -> Incidents:
+        return self.session.state.incidents
+
+    def save(self, incidents: Incidents) -> None:
+        self.session.state.incidents = incidents
+        self.session.state.masked = any(incident.masked for incident in incidents)
+
+
 class TidepoolSession(BaseSandboxSession):
     state: TidepoolState
 
@@ -50,6 +65,9 @@ class TidepoolSession(BaseSandboxSession):
         self.state = state
         self.sandbox = sandbox
         self._forwarders = AsyncExitStack()
+        error = MaskedError if state.options.raise_on_mask else None
+        self._mask = MaskKeeper(StateRecord(self), error)
+        self._has_final_mask = False
         self._set_start_state_preserved(is_resumed)
 
     async def running(self) -> bool:
@@ -64,7 +82,8 @@ class TidepoolSession(BaseSandboxSession):
     async def read(self, path: Path, *, user: str | User | None = None) -> io.IOBase:
         checked = await self._validate_path_access(path)
         try:
-            return io.BytesIO(await self._get_files(user).read(str(checked)))
+            async with self._mask.watch(self.sandbox):
+                return io.BytesIO(await self._get_files(user).read(str(checked)))
         except FileNotFoundError as error:
             raise errors.WorkspaceReadNotFoundError(path=path, cause=error) from error
         except OSError as error:
@@ -73,13 +92,15 @@ class TidepoolSession(BaseSandboxSession):
     async def write(self, path: Path, data: io.IOBase, *, user: str | User | None = None) -> None:
         checked = await self._validate_path_access(path, for_write=True)
         try:
-            await self._get_files(user).write(str(checked), data.read())
+            async with self._mask.watch(self.sandbox):
+                await self._get_files(user).write(str(checked), data.read())
         except OSError as error:
             raise errors.WorkspaceArchiveWriteError(path=path, cause=error) from error
 
     async def persist_workspace(self) -> io.IOBase:
         excludes = " ".join(shell_tar_exclude_args(self._persist_workspace_skip_relpaths()))
-        result = await self.sandbox.exec(f"tar {excludes} -cf - .")
+        async with self._mask.watch(self.sandbox):
+            result = await self.sandbox.exec(f"tar {excludes} -cf - .")
         # Status 1 means that a running process changed a file meanwhile.
         if result.code > 1 or result.truncated:
             context = {"stderr": result.error_text, "truncated": result.truncated}
@@ -91,7 +112,8 @@ class TidepoolSession(BaseSandboxSession):
     async def hydrate_workspace(self, data: io.IOBase) -> None:
         archive = data.read()
         validate_tar_bytes(archive, allow_external_symlink_targets=False)
-        await self.sandbox.exec("tar -xf -", input=archive, check=True)
+        async with self._mask.watch(self.sandbox):
+            await self.sandbox.exec("tar -xf -", input=archive, check=True)
 
     async def _exec_internal(
         self, *command: str | Path, timeout: float | None = None
@@ -102,11 +124,10 @@ class TidepoolSession(BaseSandboxSession):
             case ["sudo", "-u", name, "--", *rest]:
                 argv, user = rest, name
         env = await self.state.manifest.environment.resolve()
-        result = await self.sandbox.exec(
-            argv, env=env, user=user, timeout=timeout, max_output=MAX_OUTPUT_BYTES
-        )
-        self.state.incidents = merge_incidents(self.state.incidents, self.sandbox.incidents)
-        self.state.masked |= self.sandbox.masked
+        async with self._mask.watch(self.sandbox):
+            result = await self.sandbox.exec(
+                argv, env=env, user=user, timeout=timeout, max_output=MAX_OUTPUT_BYTES
+            )
         if result.timed_out:
             raise errors.ExecTimeoutError(command=command, timeout_s=timeout)
         return ExecResult(stdout=result.stdout, stderr=result.stderr, exit_code=result.code)
@@ -116,12 +137,20 @@ class TidepoolSession(BaseSandboxSession):
         return ExposedPortEndpoint(host="127.0.0.1", port=local_port)
 
     async def _ensure_backend_started(self) -> None:
-        await self.sandbox.restore()
+        self._has_final_mask = False
+        async with self._mask.watch(self.sandbox):
+            await self.sandbox.restore()
 
     async def _shutdown_backend(self) -> None:
         await self._forwarders.aclose()
         with suppress(NotFoundError):
             await self.sandbox.stop()
+            await self._record_final_mask()
+
+    async def _record_final_mask(self) -> None:
+        # After an error of its cleanup, the SDK's runner would only drop the state for a resume.
+        await self._mask.look(self.sandbox, may_raise=False)
+        self._has_final_mask = True
 
     async def _can_skip_snapshot_restore_on_resume(self, *, is_running: bool) -> bool:
         # Unpacking the SDK's snapshot would replace files that restored processes have open.
@@ -175,6 +204,8 @@ class TidepoolSandboxClient(BaseSandboxClient[TidepoolOptions]):
     async def delete(self, session: SandboxSession) -> SandboxSession:
         inner = session._inner
         assert isinstance(inner, TidepoolSession)
+        if not inner._has_final_mask:
+            await inner._record_final_mask()
         await inner.sandbox.remove(keep_checkpoints=inner.state.options.keep)
         return session
 

@@ -32,9 +32,12 @@ def select_turn_options(options: object) -> Json:
 
 def read_turn_options() -> Json:
     """Reads the options that are set in variables such as TIDEPOOL_DURABILITY."""
-    options = {}
-    for name, kind in TURN_OPTIONS.items():
-        variable = f"TIDEPOOL_{name.upper()}"
-        if text := os.getenv(variable):
-            options[name] = TypeAdapter(kind, config={"title": variable}).validate_python(text)
-    return options
+    options = {name: read_variable(name, kind) for name, kind in TURN_OPTIONS.items()}
+    return {name: value for name, value in options.items() if value is not None}
+
+
+def read_variable(option: str, kind: Any) -> Any:
+    """Returns None if the variable of the option is not set."""
+    variable = f"TIDEPOOL_{option.upper()}"
+    text = os.getenv(variable)
+    return TypeAdapter(kind, config={"title": variable}).validate_python(text) if text else None

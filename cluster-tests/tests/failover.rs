@@ -4,6 +4,7 @@ mod clones;
 mod departures;
 pub(crate) mod leases;
 mod links;
+mod names;
 mod old_records;
 mod repair;
 mod repetitions;

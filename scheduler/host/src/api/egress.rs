@@ -17,6 +17,7 @@ use super::responses::{LINES, stream_work};
 use crate::error::{HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::first_rules::ensure_filtered;
 use crate::operations::{egress, secrets, transactions};
 use crate::sandbox::Sandbox;
@@ -99,10 +100,7 @@ async fn remove_secret(
     get, path = "/v1/sandboxes/{sandbox}/egress", tag = "egress",
     responses((status = 200, body = EgressPolicy)),
 )]
-async fn show_egress(
-    State(host): WithHost,
-    Path(name): Path<String>,
-) -> Result<Json<EgressPolicy>> {
+async fn show_egress(State(host): WithHost, name: SandboxRef) -> Result<Json<EgressPolicy>> {
     let sandbox = host.sandboxes.find(&name)?;
     egress::show_policy(&host, &sandbox).await.map(Json)
 }
@@ -116,7 +114,7 @@ async fn show_egress(
 async fn replace_egress(
     State(host): WithHost,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Json(policy): Json<EgressPolicy>,
 ) -> Result<Json<EgressPolicy>> {
     let sandbox = host.sandboxes.find(&name)?;
@@ -135,7 +133,7 @@ async fn replace_egress(
 async fn change_egress(
     State(host): WithHost,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Json(change): Json<EgressChange>,
 ) -> Result<Json<EgressPolicy>> {
     let apply = move |old: &EgressPolicy| change.apply_to(old).map_err(HostError::invalid);
@@ -145,7 +143,7 @@ async fn change_egress(
 async fn apply_change(
     host: Arc<Host>,
     actor: Actor,
-    name: String,
+    name: SandboxRef,
     apply: impl Fn(&EgressPolicy) -> Result<EgressPolicy> + Send + Sync + 'static,
 ) -> Result<Json<EgressPolicy>> {
     let sandbox = host.sandboxes.find(&name)?;
@@ -170,10 +168,7 @@ async fn apply_change(
     get, path = "/v1/sandboxes/{sandbox}/writes", tag = "egress",
     responses((status = 200, body = Vec<WriteInfo>)),
 )]
-async fn list_writes(
-    State(host): WithHost,
-    Path(name): Path<String>,
-) -> Result<Json<Vec<WriteInfo>>> {
+async fn list_writes(State(host): WithHost, name: SandboxRef) -> Result<Json<Vec<WriteInfo>>> {
     let sandbox = host.sandboxes.find(&name)?;
     let entries = egress::list_entries(&host, &sandbox).await?;
     Ok(Json(entries.into_iter().map(|entry| entry.info).collect()))
@@ -187,7 +182,7 @@ async fn list_writes(
 async fn resolve_writes(
     State(host): WithHost,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Json(request): Json<ResolveWrites>,
 ) -> Result<Json<Vec<WriteInfo>>> {
     let sandbox = host.sandboxes.find(&name)?;
@@ -206,7 +201,7 @@ async fn resolve_writes(
 )]
 async fn show_transaction(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
 ) -> Result<Json<TransactionInfo>> {
     let sandbox = host.sandboxes.find(&name)?;
     transactions::show_transaction(&host, &sandbox)
@@ -223,7 +218,7 @@ async fn show_transaction(
 async fn begin_transaction(
     State(host): WithHost,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Json(request): Json<BeginTransaction>,
 ) -> Response {
     stream_work(|_| async move {
@@ -243,11 +238,7 @@ async fn begin_transaction(
     post, path = "/v1/sandboxes/{sandbox}/transaction/commit", tag = "egress",
     responses((status = 200, body = Event<TransactionInfo>, content_type = LINES)),
 )]
-async fn commit_transaction(
-    State(host): WithHost,
-    actor: Actor,
-    Path(name): Path<String>,
-) -> Response {
+async fn commit_transaction(State(host): WithHost, actor: Actor, name: SandboxRef) -> Response {
     stream_work(|_| async move {
         let sandbox = host.sandboxes.find(&name)?;
         let info = transactions::commit_transaction(&host, &sandbox).await?;
@@ -263,11 +254,7 @@ async fn commit_transaction(
     post, path = "/v1/sandboxes/{sandbox}/transaction/abort", tag = "egress",
     responses((status = 200, body = Event<TransactionInfo>, content_type = LINES)),
 )]
-async fn abort_transaction(
-    State(host): WithHost,
-    actor: Actor,
-    Path(name): Path<String>,
-) -> Response {
+async fn abort_transaction(State(host): WithHost, actor: Actor, name: SandboxRef) -> Response {
     stream_work(|report| async move {
         let sandbox = host.sandboxes.find(&name)?;
         let info = transactions::abort_transaction(&host, &sandbox, report).await?;

@@ -22,6 +22,7 @@ use super::responses::{LINES, stream_events};
 use crate::error::{HostError, Result};
 use crate::events::{EventLog, MAX_STREAMS, PageRequest};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 
 const DEFAULT_LIMIT: u32 = 100;
 /// A stream has a line this often, so that its reader notices a host that is gone.
@@ -52,10 +53,12 @@ async fn check_range(host: &Host, actor: &Actor, range: EventRange) -> Result<Pa
         }
     }
     // The log knows names and whole ids. The start of an id names a sandbox that still exists.
-    let which = range.sandbox.map(|which| qualify(actor.team(), &which));
+    let which = (range.sandbox).map(|which| SandboxRef::new(&qualify(actor.team(), &which)));
     let is_prefix = |id: &str| id.len() < 32 && id.bytes().all(|b| b.is_ascii_hexdigit());
-    if let Some(which) = which.as_ref().filter(|which| is_prefix(strip_team(which)))
-        && let Err(e) = host.sandboxes.find_or_learn(which).await
+    if let Some(which) = which
+        .as_ref()
+        .filter(|which| is_prefix(strip_team(which.text())))
+        && let Err(e) = host.sandboxes.resolve(which).await
         && e.kind == ErrorKind::Unavailable
     {
         return Err(e);
@@ -63,11 +66,11 @@ async fn check_range(host: &Host, actor: &Actor, range: EventRange) -> Result<Pa
     let sandbox = which.map(|which| {
         match (
             host.sandboxes.find(&which),
-            strip_team(&which).parse::<SandboxId>(),
+            strip_team(which.text()).parse::<SandboxId>(),
         ) {
-            (Ok(found), _) if found.record.name != which => found.id.to_string(),
+            (Ok(found), _) if found.record.name != which.text() => found.id.to_string(),
             (Err(_), Ok(id)) => id.to_string(),
-            _ => name_subject(&which),
+            _ => name_subject(which.text()),
         }
     });
     let label = range.label.as_deref().map(parse_label).transpose();

@@ -16,6 +16,7 @@ use super::responses::{LINES, stream_work};
 use super::strict::Checked;
 use crate::cluster::forks;
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::{fork, merge, ready};
 
 type WithHost = State<Arc<Host>>;
@@ -43,7 +44,7 @@ pub(super) fn list_merging_routes() -> OpenApiRouter<Arc<Host>> {
 async fn fork_sandbox(
     State(host): WithHost,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
     headers: HeaderMap,
     Checked(request): Checked<ForkRequest>,
 ) -> Response {
@@ -56,7 +57,7 @@ async fn fork_sandbox(
             };
             return fork::fork_sandbox(&host, &name, request, company, report).await;
         }
-        let parent = host.sandboxes.find_or_learn(&name).await?;
+        let parent = host.sandboxes.resolve(&name).await?;
         let made = forks::fork_anywhere(&host, &parent, request, &report).await?;
         host.events.record(actor.forked(&parent, &made)).await;
         Ok(made)
@@ -71,7 +72,7 @@ async fn fork_sandbox(
 async fn fork_many(
     State(host): WithHost,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Checked(request): Checked<ForkMany>,
 ) -> Response {
     stream_work(|report| async move {
@@ -96,7 +97,8 @@ async fn fork_many(
 )]
 async fn keep_ready(
     State(host): WithHost,
-    Path((name, which)): Path<(String, String)>,
+    name: SandboxRef,
+    Path((_, which)): Path<(String, String)>,
     Json(request): Json<KeepReady>,
 ) -> Response {
     stream_work(|_| async move { ready::keep_ready(&host, &name, &which, request).await })
@@ -111,12 +113,13 @@ async fn keep_ready(
 async fn merge_sandbox(
     State(host): WithHost,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Json(request): Json<MergeRequest>,
 ) -> Response {
     stream_work(|report| async move {
-        let (sandbox, from) = (host.sandboxes.find(&name)?, request.from.clone());
-        let merged = merge::merge_sandbox(host.clone(), &name, request, report).await?;
+        let sandbox = host.sandboxes.find(&name)?;
+        let from = SandboxRef::new(&request.from);
+        let merged = merge::merge_sandbox(host.clone(), (&name, &from), request, report).await?;
         if let Some(turn) = merged.turn.as_ref().map(|turn| turn.turn) {
             let name = &sandbox.record.name;
             let message = format!("merged the files of {from} into sandbox {name}");

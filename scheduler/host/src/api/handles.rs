@@ -1,11 +1,10 @@
 //! The requests of a trainer's handle on a sandbox: its take-over and its mask. `api::router`
 //! includes these routes, and puts [`serve_handle`] around those that the sandbox's host answers.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Path, Request, State};
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method};
 use axum::middleware::Next;
 use axum::response::Response;
@@ -18,6 +17,7 @@ use utoipa_axum::routes;
 use super::actor::Actor;
 use crate::error::Result;
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::{masks, owners};
 
 pub(super) fn list_quiet_routes() -> OpenApiRouter<Arc<Host>> {
@@ -37,15 +37,14 @@ pub(super) fn read_owner(headers: &HeaderMap) -> Option<String> {
 /// Refuses a handle whose sandbox another client has taken over, and tells a handle of a mask.
 pub(super) async fn serve_handle(
     State(host): State<Arc<Host>>,
-    Path(parameters): Path<HashMap<String, String>>,
+    which: SandboxRef,
     request: Request,
     next: Next,
 ) -> Result<Response> {
-    let which = parameters.get("sandbox").map_or("", String::as_str);
     let Some(owner) = read_owner(request.headers()) else {
         return Ok(next.run(request).await);
     };
-    let sandbox = host.sandboxes.find_or_learn(which).await?;
+    let sandbox = host.sandboxes.resolve(&which).await?;
     owners::check_owner(&host, &sandbox, &owner).await?;
     let is_read = request.method() == Method::GET;
     if is_read {
@@ -81,7 +80,7 @@ pub(super) async fn serve_handle(
 async fn take_over(
     State(host): State<Arc<Host>>,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Json(TakeOver { owner }): Json<TakeOver>,
 ) -> Result<Json<SandboxInfo>> {
     let take = async move {
@@ -105,7 +104,7 @@ async fn take_over(
 )]
 async fn add_to_mask(
     State(host): State<Arc<Host>>,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Json(incident): Json<Incident>,
 ) -> Result<Json<Incidents>> {
     let sandbox = host.sandboxes.find(&name)?;

@@ -20,6 +20,7 @@ use crate::cluster::evacuation::leave_machine;
 use crate::cluster::rebalance;
 use crate::daemon::Daemon;
 use crate::error::{HostError, Result};
+use crate::host::sandbox_ref::SandboxRef;
 use crate::host::space::measure_own_images;
 use crate::membership::peers::FORWARDED;
 use crate::notices::remove_marker;
@@ -245,7 +246,7 @@ async fn evacuate_host(
 async fn move_sandbox(
     State(daemon): WithDaemon,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Json(request): Json<MoveSandbox>,
 ) -> Result<Json<SandboxInfo>> {
     // In a task: the sandbox moves even if the client leaves, so its event must be logged too.

@@ -25,6 +25,7 @@ use super::actor::Actor;
 use super::responses::{BYTES, Done, LINES, upgrade_to_tunnel};
 use crate::error::{HostError, Result, chain};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::files::{Changed, Files};
 use crate::operations::{background, lifecycle};
 use crate::sandbox::file_job::FileResult;
@@ -54,7 +55,7 @@ pub(super) fn list_quiet_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(stop_sandbox))
 }
 
-fn find_files(host: Arc<Host>, name: &str, query: &FileQuery) -> Result<Files> {
+fn find_files(host: Arc<Host>, name: &SandboxRef, query: &FileQuery) -> Result<Files> {
     let (user, service) = (query.user.clone(), query.service.as_deref());
     Files::new(host, name, user, query.as_root, service)
 }
@@ -85,7 +86,7 @@ async fn answer_files<T: IntoResponse + Send + 'static>(
 )]
 async fn read_file(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Query(query): Query<FileQuery>,
 ) -> Result<Response> {
     let files = find_files(host, &name, &query)?;
@@ -105,7 +106,7 @@ async fn read_file(
 )]
 async fn describe_path(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Query(query): Query<FileQuery>,
 ) -> Result<Response> {
     let files = find_files(host, &name, &query)?;
@@ -119,7 +120,7 @@ async fn describe_path(
 )]
 async fn list_dir(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Query(query): Query<FileQuery>,
 ) -> Result<Response> {
     let files = find_files(host, &name, &query)?;
@@ -135,7 +136,7 @@ async fn list_dir(
 )]
 async fn watch_dir(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Query(query): Query<FileQuery>,
 ) -> Result<Response> {
     let files = find_files(host, &name, &query)?;
@@ -158,7 +159,7 @@ async fn watch_dir(
 )]
 async fn write_file(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Query(query): Query<FileQuery>,
     content: Body,
 ) -> Result<Response> {
@@ -175,7 +176,7 @@ async fn write_file(
 )]
 async fn change_files(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Json(request): Json<ChangeFiles>,
 ) -> Result<Response> {
     let files = Files::new(
@@ -199,7 +200,8 @@ async fn change_files(
 )]
 async fn open_port(
     State(host): WithHost,
-    Path((name, port)): Path<(String, u16)>,
+    name: SandboxRef,
+    Path((_, port)): Path<(String, u16)>,
     Query(ServiceQuery { service }): Query<ServiceQuery>,
     request: Request,
 ) -> Result<Response> {
@@ -239,7 +241,7 @@ async fn open_port(
     get, path = "/v1/sandboxes/{sandbox}/jobs", tag = "commands",
     responses((status = 200, body = Vec<JobInfo>)),
 )]
-async fn list_jobs(State(host): WithHost, Path(name): Path<String>) -> Result<Json<Vec<JobInfo>>> {
+async fn list_jobs(State(host): WithHost, name: SandboxRef) -> Result<Json<Vec<JobInfo>>> {
     background::list_jobs(&host, &name).await.map(Json)
 }
 
@@ -250,7 +252,8 @@ async fn list_jobs(State(host): WithHost, Path(name): Path<String>) -> Result<Js
 )]
 async fn send_input(
     State(host): WithHost,
-    Path((name, key)): Path<(String, String)>,
+    name: SandboxRef,
+    Path((_, key)): Path<(String, String)>,
     Json(input): Json<SendInput>,
 ) -> Result<Done> {
     background::send_input(host, &name, &key, input).await?;
@@ -264,7 +267,8 @@ async fn send_input(
 )]
 async fn resize_terminal(
     State(host): WithHost,
-    Path((name, key)): Path<(String, String)>,
+    name: SandboxRef,
+    Path((_, key)): Path<(String, String)>,
     Json(size): Json<Resize>,
 ) -> Result<Done> {
     let sandbox = host.sandboxes.find(&name)?;
@@ -285,7 +289,7 @@ async fn resize_terminal(
     get, path = "/v1/sandboxes/{sandbox}/usage", tag = "sandboxes",
     responses((status = 200, body = SandboxUsage)),
 )]
-async fn read_usage(State(host): WithHost, Path(name): Path<String>) -> Result<Json<SandboxUsage>> {
+async fn read_usage(State(host): WithHost, name: SandboxRef) -> Result<Json<SandboxUsage>> {
     let sandbox = host.sandboxes.find(&name)?;
     let mut state = sandbox.lock_turn_state().await;
     let instance = &sandbox.running_here(&mut state)?.instance;
@@ -302,7 +306,7 @@ async fn read_usage(State(host): WithHost, Path(name): Path<String>) -> Result<J
 async fn stop_sandbox(
     State(host): WithHost,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Query(StopQuery { files_only }): Query<StopQuery>,
 ) -> Result<Done> {
     let stop = async move {

@@ -5,6 +5,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use axum::RequestExt;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
@@ -12,7 +13,6 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::StreamExt;
-use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 use tidepool_basics::tasks;
 use tidepool_host_client::{MAX_DOCUMENT, REPLAYED};
@@ -24,8 +24,9 @@ use super::actor::Actor;
 use super::member::Member;
 use super::responses::{LINES, encode_line};
 use crate::clock::now_ms;
-use crate::error::{HostError, Result};
+use crate::error::{Context, HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::key::check_key;
 use crate::progress::QUEUED_EVENTS;
 use crate::store::kept_responses::{KeptResponse, ResponseRow};
@@ -45,6 +46,8 @@ struct KeyedRequest {
     is_selection: bool,
     /// Finding nothing counts as its result, since a repeat could remove a newer object.
     may_remove: bool,
+    /// It may remove its own sandbox, whose keys go with that sandbox.
+    ends_sandbox: bool,
 }
 
 pub(super) async fn answer_once(
@@ -69,9 +72,10 @@ pub(super) async fn answer_once(
     }
     let (sandbox, route) = match path.strip_prefix("/v1/sandboxes/") {
         Some(rest) => {
-            let (which, route) = rest.split_once('/').unwrap_or((rest, ""));
-            let which = percent_decode_str(which).decode_utf8_lossy();
-            (Some(host.sandboxes.find_or_learn(&which).await?.id), route)
+            let which = request.extract_parts::<SandboxRef>().await;
+            let which = which.map_err(|e| HostError::invalid(e.body_text()))?;
+            let route = rest.split_once('/').map_or("", |(_, route)| route);
+            (Some(host.sandboxes.resolve(&which).await?.id), route)
         }
         None => (None, path.as_str()),
     };
@@ -83,6 +87,7 @@ pub(super) async fn answer_once(
         request: format!("{} {route} {}", request.method(), &digest.to_hex()[..32]),
         is_selection,
         may_remove: request.method() == Method::DELETE || path.ends_with("/files"),
+        ends_sandbox: request.method() == Method::DELETE && route.is_empty(),
         host,
     };
     match keyed.host.store.find_response(&keyed.row).await? {
@@ -155,7 +160,13 @@ impl KeyedRequest {
             body: String::from_utf8_lossy(body).into_owned(),
             at_ms: now_ms(),
         };
-        self.host.store.keep_response(&self.row, &response).await
+        match self.host.store.keep_response(&self.row, &response).await {
+            // The request has removed its sandbox, or its response says that nothing was found.
+            Err(e) if e.kind == ErrorKind::NotFound && (self.ends_sandbox || has_found_nothing) => {
+                Ok(())
+            }
+            kept => kept.context("the request was carried out, but its key cannot be kept"),
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use tidepool_proto::api::{RenewSandbox, Renewal};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -11,6 +11,7 @@ use utoipa_axum::routes;
 use super::actor::Actor;
 use crate::error::Result;
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::lifetimes;
 
 pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
@@ -27,7 +28,7 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
 async fn renew_sandbox(
     State(host): State<Arc<Host>>,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Json(request): Json<RenewSandbox>,
 ) -> Result<Json<Renewal>> {
     let (id, renewal) = lifetimes::renew_sandbox(&host, &name, request).await?;

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Path, Query, State};
+use axum::extract::{Query, State};
 use tidepool_proto::api::logs::{LogPage, LogQuery};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::error::Result;
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::logs;
 
 pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
@@ -25,7 +26,7 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
 )]
 async fn read_log(
     State(host): State<Arc<Host>>,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Query(query): Query<LogQuery>,
 ) -> Result<Json<LogPage>> {
     logs::read_log(&host, &name, &query).await.map(Json)

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Path, Request, State};
+use axum::extract::{Request, State};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
@@ -14,6 +14,7 @@ use super::sleep::keep_awake;
 use crate::cluster::forwarding::forward;
 use crate::error::{HostError, Result, chain};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::membership::peers::FORWARDED;
 
 /// Builds the one route of the proxy. `--model-listen` serves it without the rest of the API.
@@ -34,7 +35,7 @@ pub fn router(host: Arc<Host>) -> Router {
 )]
 pub(super) async fn ask_model(
     State(host): State<Arc<Host>>,
-    Path((name, _)): Path<(String, String)>,
+    name: SandboxRef,
     mut request: Request,
 ) -> Result<Response> {
     let proxy = host.sandboxes.find(&name)?.find_proxy()?;

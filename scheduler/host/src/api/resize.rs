@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use tidepool_basics::tasks;
 use tidepool_proto::api::{ResizeSandbox, SandboxInfo};
 use utoipa_axum::router::OpenApiRouter;
@@ -13,6 +13,7 @@ use super::actor::Actor;
 use crate::cluster::resize::resize_or_move;
 use crate::error::Result;
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 
 pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
     OpenApiRouter::new().routes(routes!(resize_sandbox))
@@ -29,7 +30,7 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
 async fn resize_sandbox(
     State(host): State<Arc<Host>>,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Json(request): Json<ResizeSandbox>,
 ) -> Result<Json<SandboxInfo>> {
     let sandbox = host.sandboxes.find(&name)?;

@@ -34,6 +34,7 @@ use crate::cluster::exec::{ExecRelay, KEEP_ALIVE};
 use crate::cluster::prefetch;
 use crate::cluster::search::{ask_chosen, find_other_host, find_working_host};
 use crate::error::{HostError, Result};
+use crate::host::sandbox_ref::SandboxRef;
 use crate::host::{Host, listing};
 use crate::membership::peers::FORWARDED;
 use crate::operations::egress::add_waiting_writes;
@@ -114,7 +115,7 @@ struct Prefetched;
 )]
 async fn prefetch_sandbox(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Json(request): Json<Prefetch>,
 ) -> Response {
     stream_work(|_| async move {
@@ -218,7 +219,7 @@ async fn create_sandbox(
 async fn show_sandbox(
     State(host): WithHost,
     headers: HeaderMap,
-    Path(name): Path<String>,
+    name: SandboxRef,
 ) -> Result<Json<SandboxInfo>> {
     let mut info = host.locator().show_sandbox(&name).await?;
     let wait = super::handles::read_owner(&headers).map_or(SHORT_WAIT, |_| HANDLE_WAIT);
@@ -245,10 +246,7 @@ async fn list_annotations(State(host): WithHost, actor: Actor) -> Result<Json<Ve
     get, path = "/v1/sandboxes/{sandbox}/annotation", tag = "sandboxes",
     responses((status = 200, body = Annotation)),
 )]
-async fn read_annotation(
-    State(host): WithHost,
-    Path(name): Path<String>,
-) -> Result<Json<Annotation>> {
+async fn read_annotation(State(host): WithHost, name: SandboxRef) -> Result<Json<Annotation>> {
     annotations::read_annotation(&host, &name).await.map(Json)
 }
 
@@ -259,7 +257,7 @@ async fn read_annotation(
 )]
 async fn replace_annotation(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Json(new): Json<Annotation>,
 ) -> Result<Done> {
     annotations::replace_annotation(&host, &name, new).await?;
@@ -274,7 +272,7 @@ async fn replace_annotation(
 async fn remove_sandbox(
     State(host): WithHost,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Query(q): Query<RemoveQuery>,
 ) -> Result<Done> {
     // In a task: a client that goes away must not leave a sandbox half removed.
@@ -303,7 +301,7 @@ async fn remove_sandbox(
 async fn pause_sandbox(
     State(host): WithHost,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
 ) -> Result<Json<SandboxInfo>> {
     tasks::spawn(set_paused(host, actor, name, true))
         .await?
@@ -318,7 +316,7 @@ async fn pause_sandbox(
 async fn resume_sandbox(
     State(host): WithHost,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
 ) -> Result<Json<SandboxInfo>> {
     tasks::spawn(set_paused(host, actor, name, false))
         .await?
@@ -328,7 +326,7 @@ async fn resume_sandbox(
 async fn set_paused(
     host: Arc<Host>,
     actor: Actor,
-    name: String,
+    name: SandboxRef,
     paused: bool,
 ) -> Result<SandboxInfo> {
     let sandbox = host.sandboxes.find(&name)?;
@@ -350,7 +348,7 @@ async fn set_paused(
 )]
 async fn run_exec(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
     headers: HeaderMap,
     Checked(request): Checked<ExecRequest>,
 ) -> Result<Response> {
@@ -378,10 +376,7 @@ async fn run_exec(
     get, path = "/v1/sandboxes/{sandbox}/execs", tag = "commands",
     responses((status = 200, body = Vec<ExecInfo>)),
 )]
-async fn list_execs(
-    State(host): WithHost,
-    Path(name): Path<String>,
-) -> Result<Json<Vec<ExecInfo>>> {
+async fn list_execs(State(host): WithHost, name: SandboxRef) -> Result<Json<Vec<ExecInfo>>> {
     commands::list_execs(&host, &name).await.map(Json)
 }
 
@@ -395,7 +390,8 @@ async fn list_execs(
 )]
 async fn stream_stdin(
     State(host): WithHost,
-    Path((name, key)): Path<(String, String)>,
+    name: SandboxRef,
+    Path((_, key)): Path<(String, String)>,
     body: Body,
 ) -> Result<Done> {
     let control = commands::find_control(&host, &name, &key)?;
@@ -426,7 +422,8 @@ async fn stream_stdin(
 )]
 async fn signal_exec(
     State(host): WithHost,
-    Path((name, key)): Path<(String, String)>,
+    name: SandboxRef,
+    Path((_, key)): Path<(String, String)>,
     Json(signal): Json<SendSignal>,
 ) -> Result<Done> {
     commands::signal_exec(&host, &name, &key, signal.signal).await?;
@@ -440,7 +437,7 @@ async fn signal_exec(
 )]
 async fn list_turns(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Query(q): Query<TurnRange>,
 ) -> Result<Json<Vec<TurnInfo>>> {
     let limit = q.limit.unwrap_or(DEFAULT_TURNS).min(MAX_TURNS);
@@ -456,7 +453,7 @@ async fn list_turns(
 )]
 async fn list_checkpoints(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
 ) -> Result<Json<Vec<CheckpointInfo>>> {
     history::list_checkpoints(&host, &name).await.map(Json)
 }
@@ -466,7 +463,7 @@ async fn list_checkpoints(
     post, path = "/v1/sandboxes/{sandbox}/checkpoints", tag = "checkpoints",
     responses((status = 200, body = Event<TurnInfo>, content_type = LINES)),
 )]
-async fn take_checkpoint(State(host): WithHost, Path(name): Path<String>) -> Response {
+async fn take_checkpoint(State(host): WithHost, name: SandboxRef) -> Response {
     stream_work(|_| async move {
         let sandbox = host.sandboxes.find(&name)?;
         checkpoint::checkpoint_now(&host, &sandbox).await
@@ -480,7 +477,8 @@ async fn take_checkpoint(State(host): WithHost, Path(name): Path<String>) -> Res
 )]
 async fn show_checkpoint(
     State(host): WithHost,
-    Path((name, which)): Path<(String, String)>,
+    name: SandboxRef,
+    Path((_, which)): Path<(String, String)>,
 ) -> Result<Json<CheckpointInfo>> {
     history::show_checkpoint(&host, &name, &which)
         .await
@@ -498,7 +496,8 @@ async fn show_checkpoint(
 async fn remove_checkpoint(
     State(host): WithHost,
     actor: Actor,
-    Path((name, which)): Path<(String, String)>,
+    name: SandboxRef,
+    Path((_, which)): Path<(String, String)>,
 ) -> Result<Json<CheckpointInfo>> {
     let sandbox = host.sandboxes.find(&name)?;
     let removed = history::remove_checkpoint(&host, &name, &which).await?;
@@ -517,7 +516,7 @@ async fn remove_checkpoint(
 )]
 async fn compare_checkpoints(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
     access: Access,
     Query(q): Query<DiffQuery>,
 ) -> Result<Json<CheckpointDiff>> {
@@ -535,7 +534,7 @@ async fn compare_checkpoints(
 async fn restore_sandbox(
     State(host): WithHost,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
     headers: HeaderMap,
     Checked(request): Checked<RestoreRequest>,
 ) -> Response {
@@ -573,7 +572,7 @@ async fn restore_sandbox(
 async fn roll_back(
     State(host): WithHost,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
     headers: HeaderMap,
     Checked(request): Checked<RestoreRequest>,
 ) -> Response {

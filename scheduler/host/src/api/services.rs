@@ -11,6 +11,7 @@ use utoipa_axum::routes;
 
 use crate::error::Result;
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::groups::requests::{self, ChosenService};
 
 type WithHost = State<Arc<Host>>;
@@ -31,7 +32,7 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
 )]
 async fn list_services(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
 ) -> Result<Json<Vec<ServiceStatus>>> {
     requests::list_services(&host, &name).await.map(Json)
 }
@@ -46,7 +47,8 @@ async fn list_services(
 )]
 async fn stop_service(
     State(host): WithHost,
-    Path((name, service)): Path<(String, String)>,
+    name: SandboxRef,
+    Path((_, service)): Path<(String, String)>,
 ) -> Result<Json<ServiceStatus>> {
     let sandbox = host.sandboxes.find(&name)?;
     // In a task: a client that leaves must not cut the turn short.
@@ -68,7 +70,8 @@ async fn stop_service(
 )]
 async fn start_service(
     State(host): WithHost,
-    Path((name, service)): Path<(String, String)>,
+    name: SandboxRef,
+    Path((_, service)): Path<(String, String)>,
 ) -> Result<Json<ServiceStatus>> {
     let sandbox = host.sandboxes.find(&name)?;
     let start = async move {

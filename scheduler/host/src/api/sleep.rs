@@ -1,11 +1,10 @@
 //! The request for sleep, and the middleware of the requests that wake a sandbox.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{Path, Request, State};
+use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use http_body_util::BodyExt;
@@ -20,6 +19,7 @@ use super::responses::MAX_REQUEST;
 use crate::cluster::forwarding::forward_to_running;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::membership::peers::NO_WAKE;
 use crate::operations::sleep::{sleep_now, use_sandbox};
 use crate::sandbox::Sandbox;
@@ -40,7 +40,7 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
 async fn put_to_sleep(
     State(host): State<Arc<Host>>,
     actor: Actor,
-    Path(name): Path<String>,
+    name: SandboxRef,
 ) -> Result<Json<SandboxInfo>> {
     let sandbox = host.sandboxes.find(&name)?;
     let sleep = async move {
@@ -58,12 +58,11 @@ async fn put_to_sleep(
 /// the response. A tunnel keeps the extensions of its request for that.
 pub(super) async fn keep_awake(
     State(host): State<Arc<Host>>,
-    Path(parameters): Path<HashMap<String, String>>,
+    which: SandboxRef,
     mut request: Request,
     next: Next,
 ) -> Result<Response> {
-    let which = parameters.get("sandbox").map_or("", String::as_str);
-    let Ok(sandbox) = host.sandboxes.find(which) else {
+    let Ok(sandbox) = host.sandboxes.find(&which) else {
         return Ok(next.run(request).await);
     };
     let using = if request.headers().contains_key(NO_WAKE) {
@@ -73,7 +72,7 @@ pub(super) async fn keep_awake(
     };
     let using = match using {
         Err(e) if e.reason == Some(ErrorReason::Starting) => {
-            return forward_to_running(State(host), Path(parameters), request, next).await;
+            return forward_to_running(State(host), which, request, next).await;
         }
         using => Arc::new(using?),
     };
@@ -91,7 +90,7 @@ pub(super) async fn keep_awake(
 /// As [`keep_awake`], but the dry run of a merge lets the sandbox sleep.
 pub(super) async fn keep_awake_to_merge(
     host: State<Arc<Host>>,
-    parameters: Path<HashMap<String, String>>,
+    which: SandboxRef,
     request: Request,
     next: Next,
 ) -> Result<Response> {
@@ -101,7 +100,7 @@ pub(super) async fn keep_awake_to_merge(
     let applies = serde_json::from_slice::<MergeRequest>(&body).is_ok_and(|merge| merge.apply);
     let request = Request::from_parts(head, body.into());
     if applies {
-        keep_awake(host, parameters, request, next).await
+        keep_awake(host, which, request, next).await
     } else {
         Ok(next.run(request).await)
     }

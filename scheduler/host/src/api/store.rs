@@ -22,6 +22,7 @@ use super::actor::Actor;
 use super::responses::{Done, LINES, stream_work};
 use crate::daemon::Daemon;
 use crate::error::Result;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::host::space::measure_all_images;
 
 type WithDaemon = State<Arc<Daemon>>;
@@ -245,7 +246,11 @@ async fn set_labels(
 ) -> Result<Json<SandboxLabels>> {
     let store = daemon.require_operator()?;
     let labelled = retention::set_labels(store, &request).await?;
-    if let Ok(sandbox) = daemon.host.sandboxes.find(&labelled.sandbox) {
+    if let Ok(sandbox) = daemon
+        .host
+        .sandboxes
+        .guess(&SandboxRef::new(&labelled.sandbox))
+    {
         // After a failure, this host learns of the labels with its next listing.
         let _ = sandbox.in_store(&daemon.host.store).load_record().await;
     }
@@ -267,19 +272,21 @@ async fn keep_checkpoint(
     Json(mut request): Json<KeepCheckpoint>,
 ) -> Result<Json<KeptCheckpoint>> {
     let (store, host) = (daemon.require_operator()?, &daemon.host);
+    let which = SandboxRef::new(&request.sandbox);
     // The record of a turn is sealed, so a host of the sandbox's domain knows it best.
     if request.checkpoint.starts_with('@')
-        && let Ok(sandbox) = host.sandboxes.find_or_learn(&request.sandbox).await
+        && let Ok(sandbox) = host.sandboxes.resolve(&which).await
     {
         sandbox.wait_for_deferred_checkpoint().await;
         let found = host
             .store
             .resolve_checkpoint(sandbox.id, &request.checkpoint);
         request.checkpoint = found.await?.0.to_string();
+        request.sandbox = sandbox.id.to_string();
     }
     let marked = retention::keep_checkpoint(store, &request).await?;
     let verb = if marked.kept { "kept" } else { "released" };
-    let message = format!("{verb} a checkpoint of sandbox {}", request.sandbox);
+    let message = format!("{verb} a checkpoint of sandbox {which}");
     let event = actor.managed(&format!("retention.{verb}"), message);
     let event = event.with("checkpoint", marked.checkpoint);
     host.events.record(event).await;

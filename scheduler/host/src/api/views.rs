@@ -13,6 +13,7 @@ use utoipa_axum::routes;
 
 use super::actor::Actor;
 use crate::error::Result;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::host::{Host, overview};
 use crate::operations::present::Access;
 use crate::operations::{changes, patch, relatives, turn_output};
@@ -55,7 +56,7 @@ async fn read_overview(
 )]
 async fn list_relatives(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
     actor: Actor,
     Query(range): Query<ForkRange>,
 ) -> Result<Json<Relatives>> {
@@ -73,7 +74,7 @@ async fn list_relatives(
 )]
 async fn list_changed_paths(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Query(range): Query<ChangeRange>,
 ) -> Result<Json<ChangePage>> {
     let listed = changes::list_changed_paths(&host, &name, range);
@@ -89,7 +90,7 @@ async fn list_changed_paths(
 )]
 async fn list_changed_lines(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
     Query(range): Query<LineRange>,
 ) -> Result<Json<LinePage>> {
     let listed = changes::list_changed_lines(&host, &name, range);
@@ -106,7 +107,7 @@ async fn list_changed_lines(
 )]
 async fn make_patch(
     State(host): WithHost,
-    Path(name): Path<String>,
+    name: SandboxRef,
     access: Access,
     Query(query): Query<PatchQuery>,
 ) -> Result<Json<Patch>> {
@@ -122,7 +123,8 @@ async fn make_patch(
 )]
 async fn read_turn_output(
     State(host): WithHost,
-    Path((name, turn)): Path<(String, u64)>,
+    name: SandboxRef,
+    Path((_, turn)): Path<(String, u64)>,
     Query(range): Query<OutputRange>,
 ) -> Result<Json<OutputPage>> {
     let read = turn_output::read_turn_output(&host, &name, TurnNo(turn), &range);

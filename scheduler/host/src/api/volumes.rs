@@ -1,7 +1,6 @@
 //! Requests about volumes and their files. `api::router` includes these routes. Any host answers
 //! them, but the host of a volume's writer changes its files.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::Json;
@@ -24,6 +23,7 @@ use super::sleep::keep_awake;
 use crate::cluster::forwarding::forward_to_running;
 use crate::error::Result;
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::volume_files;
 use crate::volumes::Volumes;
 
@@ -54,10 +54,9 @@ pub(super) fn build_router(host: &Arc<Host>) -> OpenApiRouter<Arc<Host>> {
         .merge(list_own_routes())
 }
 
-/// Names a volume's writer as the path of a request for that sandbox would.
-async fn name_writer(host: &Host, volume: &str) -> Result<Option<Path<HashMap<String, String>>>> {
+async fn name_writer(host: &Host, volume: &str) -> Result<Option<SandboxRef>> {
     let writer = Volumes(&host.store).show(volume).await?.writer;
-    Ok(writer.map(|writer| Path([("sandbox".to_owned(), writer.id.to_string())].into())))
+    Ok(writer.map(|writer| writer.id.into()))
 }
 
 async fn forward_to_writer(

@@ -10,6 +10,7 @@ use crate::clock::now_ms;
 use crate::cluster::fleet::Fleet;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::restore::Restore;
 use crate::operations::restore::incidents::Occasion;
 
@@ -84,10 +85,10 @@ async fn start_sandbox(
     target: Option<&HostRecord>,
 ) -> Result<SandboxInfo> {
     let (id, pauses) = (
-        sandbox.id.to_string(),
+        SandboxRef::from(sandbox.id),
         sandbox.state == SandboxState::Paused,
     );
-    let known = host.sandboxes.find_or_learn(&id).await?;
+    let known = host.sandboxes.resolve(&id).await?;
     if pauses && let Some(stored) = host.store.client.sandbox(sandbox.id).await? {
         let since_ms = Some(now_ms());
         known
@@ -113,7 +114,10 @@ async fn start_sandbox(
         let holder = host.store.client.assignment(sandbox.id).await?.holder;
         let addr = holder.and_then(|holder| holder.addr.parse().ok());
         let addr = addr.ok_or_else(|| HostError::conflict("it has lost its host"))?;
-        return membership.peers.ask(addr, calls::pause_sandbox(&id)).await;
+        return membership
+            .peers
+            .ask(addr, calls::pause_sandbox(id.text()))
+            .await;
     }
     Ok(started)
 }

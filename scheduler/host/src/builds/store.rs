@@ -17,6 +17,7 @@ use crate::backend::abilities::Ability;
 use crate::engine::Priority;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::images::records::{IfTaken, NewImage};
 use crate::progress::Reporter;
 use crate::store::transfer::PIN_AGAIN;
@@ -95,7 +96,7 @@ impl BuildStore for HostBuildStore<'_> {
             let sandbox = self
                 .host
                 .sandboxes
-                .find_or_learn(&qualify(self.cache.team, name))
+                .resolve(&SandboxRef::new(&qualify(self.cache.team, name)))
                 .await?
                 .id;
             let head = self.host.store.head(sandbox).await?;

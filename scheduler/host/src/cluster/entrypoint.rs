@@ -13,6 +13,7 @@ use tokio::sync::mpsc::{self, Receiver};
 use crate::cluster::exec::ExecRelay;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::key::ENTRYPOINT_KEY;
 use crate::operations::exec::{check_request, run_exec};
 use crate::progress::{QUEUED_EVENTS, Reporter};
@@ -51,7 +52,7 @@ pub(crate) async fn start_entrypoint(
     command: ExecRequest,
 ) -> Result<SandboxInfo> {
     let started = async {
-        let (id, (sender, events)) = (info.id.to_string(), mpsc::channel(QUEUED_EVENTS));
+        let (id, (sender, events)) = (SandboxRef::from(info.id), mpsc::channel(QUEUED_EVENTS));
         if host.membership.is_none() {
             let sandbox = host.locator().find_here(&id).await?;
             tasks::spawn(run_exec(host.clone(), sandbox, command, sender));

@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::locator::{Location, RemoteSandbox, blames_request};
+use crate::host::sandbox_ref::SandboxRef;
 use crate::membership::Membership;
 use crate::membership::kept::Kept;
 use crate::operations::exec::run_exec;
@@ -40,7 +41,7 @@ const SILENCE_OF_KEPT: Duration = Duration::from_millis(200);
 /// A command on its way to its sandbox.
 pub(crate) struct ExecRelay {
     host: Arc<Host>,
-    sandbox: String,
+    sandbox: SandboxRef,
     request: ExecRequest,
     tx: mpsc::Sender<ExecEvent>,
     output: OutputRelay,
@@ -62,7 +63,7 @@ enum Attempt {
 impl ExecRelay {
     pub(crate) fn new(
         host: Arc<Host>,
-        sandbox: String,
+        sandbox: SandboxRef,
         request: ExecRequest,
         tx: mpsc::Sender<ExecEvent>,
     ) -> Self {
@@ -135,7 +136,7 @@ impl ExecRelay {
         let Some(membership) = host.membership.as_ref().filter(|own| own.has_lease()) else {
             return Ok(None);
         };
-        let known = host.sandboxes.find(&self.sandbox).ok();
+        let known = host.sandboxes.guess(&self.sandbox).ok();
         let Some(id) = known
             .filter(|s| s.state() == SandboxState::Dead)
             .map(|s| s.id)
@@ -231,6 +232,10 @@ impl ExecRelay {
                     }
                 }
             };
+            // The answer from a kept location proves that its sandbox still has the name.
+            if matches!(&event, Some(Ok(event)) if !matches!(event, ExecEvent::Error { .. })) {
+                self.sandbox.bind(remote.id);
+            }
             let error = match event {
                 Some(Ok(ExecEvent::Error { error })) => {
                     self.complete_reason(error.into(), remote).await
@@ -282,7 +287,7 @@ impl ExecRelay {
             match self.mask_sandbox(incident.clone()).await {
                 Ok(mask) => return Some(mask),
                 // The client sees that the mask lacks the incident, and can try again.
-                Err(error) => tracing::warn!(sandbox = self.sandbox, %error, "cannot add a mask"),
+                Err(error) => tracing::warn!(sandbox = %self.sandbox, %error, "cannot add a mask"),
             }
         }
         let sandbox = self.host.sandboxes.find(&self.sandbox).ok()?;

@@ -23,6 +23,7 @@ use crate::cluster::removal::remove_host;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::listing::{count_on_namesakes, list_living_everywhere};
+use crate::host::sandbox_ref::SandboxRef;
 use crate::membership::Membership;
 use crate::membership::invitation::Invitation;
 use crate::membership::spot_token::SpotToken;
@@ -251,11 +252,11 @@ impl Fleet<'_> {
     /// Moves a sandbox to another host and waits until it runs there.
     pub(crate) async fn move_sandbox(
         &self,
-        which: &str,
+        which: &SandboxRef,
         to: &str,
         reason: &str,
     ) -> Result<SandboxInfo> {
-        let sandbox = self.host.sandboxes.find_or_learn(which).await?;
+        let sandbox = self.host.sandboxes.resolve(which).await?;
         let target = find_host_record(self.host, to).await?;
         check_takes_sandboxes(&target)?;
         let target = HostId(

@@ -15,6 +15,7 @@ use tidepool_proto::{CheckpointId, ErrorKind};
 use crate::cluster::search::{Search, ask_chosen};
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::key::checked_key;
 use crate::operations::checkpoint::take_newest_checkpoint;
 use crate::operations::create::check_sandbox_name;
@@ -43,7 +44,7 @@ pub(crate) async fn fork_anywhere(
         let made = match search.choose_next().await {
             None => {
                 let (request, report) = (request.clone(), report.clone());
-                fork_sandbox(host, &id.to_string(), request, Company::Single, report).await
+                fork_sandbox(host, &id.into(), request, Company::Single, report).await
             }
             Some(target) => {
                 if request.checkpoint.is_none() {
@@ -67,7 +68,7 @@ pub(crate) async fn fork_anywhere(
 /// Forks a sandbox many times. Faster hosts make more forks.
 pub(crate) async fn fork_many(
     host: Arc<Host>,
-    which: &str,
+    which: &SandboxRef,
     request: ForkMany,
     report: Reporter,
 ) -> Result<Forks> {
@@ -85,7 +86,7 @@ pub(crate) async fn fork_many(
     let batch = Arc::new(ForkBatch {
         host,
         report,
-        parent: parent.id.to_string(),
+        parent: parent.id.into(),
         checkpoint,
         has_processes: manifest.processes.is_some() && !request.files_only,
         todo: Mutex::new(todo.collect()),
@@ -183,7 +184,7 @@ async fn list_other_hosts(host: &Host, needs: &[String]) -> Result<Vec<(SocketAd
 struct ForkBatch {
     host: Arc<Host>,
     report: Reporter,
-    parent: String,
+    parent: SandboxRef,
     checkpoint: CheckpointId,
     has_processes: bool,
     todo: Mutex<VecDeque<ForkRequest>>,
@@ -232,7 +233,10 @@ impl ForkBatch {
             return fork_sandbox(&self.host, &self.parent, fork, Company::Batch, report).await;
         };
         let peers = &self.host.require_membership()?.peers;
-        let (call, silent) = (calls::fork_sandbox(&self.parent, fork), Reporter::silent());
+        let (call, silent) = (
+            calls::fork_sandbox(self.parent.text(), fork),
+            Reporter::silent(),
+        );
         peers.follow(addr, call, &[(BATCH, "1")], &silent).await
     }
 

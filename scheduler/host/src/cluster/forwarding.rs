@@ -4,8 +4,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::extract::{Path, Query, Request, State};
-use axum::http::Method;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{FromRequestParts, Path, Query, Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderName, Method};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use tidepool_proto::ErrorKind;
@@ -15,6 +17,7 @@ use tidepool_proto::hosts::HostState;
 use crate::error::Result;
 use crate::host::Host;
 use crate::host::locator::{Location, RemoteSandbox};
+use crate::host::sandbox_ref::SandboxRef;
 use crate::membership::peers::FORWARDED;
 
 /// How long a request waits for a host that does not answer. A lost one has a successor by then.
@@ -23,6 +26,36 @@ const WAIT: Duration = Duration::from_secs(10);
 const FAILOVER_WAIT: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_millis(50);
 const RESTART_POLL: Duration = Duration::from_millis(200);
+/// The id to which the forwarding host has bound the name in the path.
+const BOUND_ID: HeaderName = HeaderName::from_static("tidepool-bound-id");
+
+/// All middleware and the handler of a request share one reference to the sandbox in its path.
+impl<S: Send + Sync> FromRequestParts<S> for SandboxRef {
+    type Rejection = PathRejection;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, PathRejection> {
+        if let Some(shared) = parts.extensions.get::<Self>() {
+            return Ok(shared.clone());
+        }
+        let Path(path) = Path::<HashMap<String, String>>::from_request_parts(parts, state).await?;
+        let which = Self::new(path.get("sandbox").map_or("", String::as_str));
+        // The access check takes `FORWARDED` from a team's member, who must not choose any id.
+        let bound = parts.headers.remove(BOUND_ID);
+        let bound = bound.filter(|_| parts.headers.contains_key(FORWARDED));
+        if let Some(id) = bound.and_then(|id| id.to_str().ok()?.parse().ok()) {
+            which.bind(id);
+        }
+        parts.extensions.insert(which.clone());
+        Ok(which)
+    }
+}
+
+/// Keeps the other host from resolving the name of a request again.
+fn bind_request(mut request: Request, remote: &RemoteSandbox) -> Request {
+    let id = remote.id.to_string().parse().expect("an id is ASCII");
+    request.headers_mut().insert(BOUND_ID, id);
+    request
+}
 
 /// An announced restart ends in time, with a new daemon or with a failover.
 async fn is_restarting(host: &Host, remote: &RemoteSandbox) -> bool {
@@ -42,22 +75,22 @@ fn asks_to_forget(request: &Request) -> bool {
 pub(crate) async fn forward(
     State(host): State<Arc<Host>>,
     Path(parameters): Path<HashMap<String, String>>,
+    which: SandboxRef,
     request: Request,
     next: Next,
 ) -> Response {
     let was_forwarded = request.headers().contains_key(FORWARDED);
-    let which = parameters.get("sandbox").map_or("", String::as_str);
     let Some(membership) = &host.membership else {
         return next.run(request).await;
     };
     if was_forwarded {
         // This host answers in any case. Its error has to tell where the sandbox is by now.
-        let _ = host.locator().locate_sandbox(which).await;
+        let _ = host.locator().locate_sandbox(&which).await;
         return next.run(request).await;
     }
     let mut until = Instant::now() + WAIT;
     loop {
-        let remote = match host.locator().locate_sandbox(which).await {
+        let remote = match host.locator().locate_sandbox(&which).await {
             Ok(Location::At(remote)) => remote,
             Ok(_) => return next.run(request).await,
             Err(e) => return e.into_response(),
@@ -65,7 +98,7 @@ pub(crate) async fn forward(
         match membership.peers.connect(remote.addr).await {
             Ok(connection) => {
                 let is_deletion = parameters.len() == 1 && asks_to_forget(&request);
-                let response = connection.send(request).await;
+                let response = connection.send(bind_request(request, &remote)).await;
                 let response = response.unwrap_or_else(IntoResponse::into_response);
                 if is_deletion && response.status().is_success() {
                     host.sandboxes.forget_removed(remote.id);
@@ -85,26 +118,26 @@ pub(crate) async fn forward(
 /// As [`forward`], for a request that needs the sandbox running: waits for a failover or a move.
 pub(crate) async fn forward_to_running(
     State(host): State<Arc<Host>>,
-    Path(parameters): Path<HashMap<String, String>>,
+    which: SandboxRef,
     request: Request,
     next: Next,
 ) -> Result<Response> {
-    forward_when_settled(&host, &parameters, request, next, false).await
+    forward_when_settled(&host, &which, request, next, false).await
 }
 
 /// As [`forward_to_running`], but this host answers at once if the sandbox waits here for memory.
 pub(crate) async fn forward_to_running_or_waiting(
     State(host): State<Arc<Host>>,
-    Path(parameters): Path<HashMap<String, String>>,
+    which: SandboxRef,
     request: Request,
     next: Next,
 ) -> Result<Response> {
-    forward_when_settled(&host, &parameters, request, next, true).await
+    forward_when_settled(&host, &which, request, next, true).await
 }
 
 async fn forward_when_settled(
     host: &Host,
-    parameters: &HashMap<String, String>,
+    which: &SandboxRef,
     request: Request,
     next: Next,
     takes_waiting: bool,
@@ -113,14 +146,13 @@ async fn forward_when_settled(
         return Ok(next.run(request).await);
     };
     let was_forwarded = request.headers().contains_key(FORWARDED);
-    let which = parameters.get("sandbox").map_or("", String::as_str);
     let mut until = Instant::now() + FAILOVER_WAIT;
     loop {
         let obstacle = match host.locator().locate_sandbox(which).await {
             Ok(Location::Here(_)) => return Ok(next.run(request).await),
             Ok(moved @ Location::At(_)) if was_forwarded => return Err(moved.describe(which)),
             Ok(Location::At(remote)) => match membership.peers.connect(remote.addr).await {
-                Ok(connection) => return connection.send(request).await,
+                Ok(connection) => return connection.send(bind_request(request, &remote)).await,
                 Err(e) if is_restarting(host, &remote).await => {
                     until = Instant::now() + FAILOVER_WAIT;
                     tokio::time::sleep(RESTART_POLL).await;
@@ -132,8 +164,9 @@ async fn forward_when_settled(
                 }
             },
             Ok(pending @ Location::Pending(_)) => {
-                let id = host.sandboxes.find(which).ok().map(|sandbox| sandbox.id);
-                let id = id.filter(|id| takes_waiting && membership.find_wait(*id).is_some());
+                let id = which
+                    .id()
+                    .filter(|id| takes_waiting && membership.find_wait(*id).is_some());
                 // The work keeps this host from starting the sandbox, and from passing it on.
                 if let Some(_work) = id.and_then(|id| membership.begin_work(id)) {
                     return Ok(next.run(request).await);

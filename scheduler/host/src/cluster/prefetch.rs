@@ -10,6 +10,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::Result;
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::checkpoint::find_newest_checkpoint;
 use crate::progress::Reporter;
 use crate::sandbox::{Sandbox, StagedAhead};
@@ -20,8 +21,12 @@ const KEEP_IMAGES_TIME: Duration = Duration::from_secs(20);
 const KEEP_FILES_TIME: Duration = Duration::from_secs(10 * 60);
 
 /// Stages the newest checkpoint of a sandbox, unless the sandbox runs here already.
-pub(crate) async fn prefetch_sandbox(host: &Host, which: &str, request: &Prefetch) -> Result<()> {
-    let sandbox = host.sandboxes.find_or_learn(which).await?;
+pub(crate) async fn prefetch_sandbox(
+    host: &Host,
+    which: &SandboxRef,
+    request: &Prefetch,
+) -> Result<()> {
+    let sandbox = host.sandboxes.resolve(which).await?;
     // A sandbox that stands still skips the queue. Others queue before locking `staged_ahead`,
     // because a start may need that lock.
     let _permit = if request.with_processes {

@@ -40,7 +40,7 @@ pub(crate) async fn resize_or_move(
             membership: host.require_membership()?,
             operator: &host.store.client,
         };
-        let (name, id) = (&sandbox.record.name, sandbox.id.to_string());
+        let (name, id) = (&sandbox.record.name, sandbox.id.into());
         match fleet
             .move_sandbox(&id, &to, "resized beyond the room of its host")
             .await

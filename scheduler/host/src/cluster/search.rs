@@ -16,6 +16,7 @@ use tidepool_proto::{CheckpointId, ErrorKind, ErrorReason, RefusalReason};
 use crate::cluster::fleet::{check_takes_sandboxes, find_host_record};
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::fork::describe_fork;
 use crate::operations::isolation::choose_isolation;
 use crate::progress::Reporter;
@@ -164,7 +165,8 @@ impl<'a> Search<'a> {
             let line = &self.host.room.waiting_creations;
             let must_wait = !self.patience.is_zero() && line.has_waiter(&self.describe_wish());
             // A repeated request needs no room to find its first try.
-            if !must_wait || self.host.sandboxes.look_up(name).await.is_ok() {
+            let first_try = SandboxRef::new(name);
+            if !must_wait || self.host.sandboxes.look_up(&first_try).await.is_ok() {
                 return;
             }
             report.progress("waiting for memory", 0, None);

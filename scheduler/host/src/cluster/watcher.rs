@@ -57,5 +57,5 @@ async fn prefetch_expected(host: &Host, id: SandboxId) -> Result<()> {
     if let Some(stored) = host.store.client.sandbox(id).await? {
         host.sandboxes.learn_sandbox(&stored)?;
     }
-    prefetch_sandbox(host, &id.to_string(), &Prefetch::EVERYTHING).await
+    prefetch_sandbox(host, &id.into(), &Prefetch::EVERYTHING).await
 }

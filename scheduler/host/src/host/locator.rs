@@ -13,6 +13,7 @@ use tidepool_scheduler_core::life_cycle::{LifeEvent, Whereabouts};
 
 use crate::error::{HostError, Result};
 use crate::host::registry::Registry;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::membership::Membership;
 use crate::sandbox::Sandbox;
 use crate::store::head::Head;
@@ -34,7 +35,7 @@ pub(crate) enum Location {
 
 impl Location {
     /// Makes the error of a request that needs the sandbox `which` on this host.
-    pub(crate) fn describe(&self, which: &str) -> HostError {
+    pub(crate) fn describe(&self, which: &SandboxRef) -> HostError {
         let (reason, text) = match self {
             Self::Here(sandbox) => return sandbox.describe_absence(),
             Self::At(_) => (ErrorReason::Moved, format!("{which}: it has moved")),
@@ -72,19 +73,19 @@ pub(crate) struct Locator<'a> {
 }
 
 impl Locator<'_> {
-    /// Finds the host that answers for a sandbox.
-    pub(crate) async fn locate_sandbox(&self, which: &str) -> Result<Location> {
-        let known = self.sandboxes.find(which);
+    /// Finds the host that answers for a sandbox, and binds `which` to that sandbox.
+    pub(crate) async fn locate_sandbox(&self, which: &SandboxRef) -> Result<Location> {
         let Some(membership) = self.membership else {
-            return Ok(Location::Here(known?));
+            return Ok(Location::Here(self.sandboxes.find(which)?));
         };
         if !membership.has_lease() {
             let text = "this host cannot reach its cluster; ask another one";
             return Err(HostError::unavailable(ErrorReason::HostUnavailable, text));
         }
         let mut look_up = self.sandboxes.look_up_with_head(which).boxed();
-        if let Ok(sandbox) = known {
+        if let Ok(sandbox) = self.sandboxes.guess(which) {
             if sandbox.state() != SandboxState::Dead {
+                which.bind(sandbox.id);
                 return Ok(Location::Here(sandbox));
             }
             let mut location = self.find_location(membership, sandbox.id).boxed();
@@ -97,11 +98,13 @@ impl Locator<'_> {
                 }
             };
             if let Some(location) = location? {
+                which.bind(sandbox.id);
                 return Ok(location);
             }
         }
         // It runs nowhere, or another sandbox has its name by now.
         let (sandbox, guess) = look_up.await?;
+        which.bind(sandbox.id);
         let known = sandbox.info();
         let (location, head) = tokio::join!(
             self.find_location(membership, sandbox.id),
@@ -115,7 +118,7 @@ impl Locator<'_> {
     }
 
     /// Finds the sandbox for a request that only this host may carry out.
-    pub(crate) async fn find_here(&self, which: &str) -> Result<Arc<Sandbox>> {
+    pub(crate) async fn find_here(&self, which: &SandboxRef) -> Result<Arc<Sandbox>> {
         match self.locate_sandbox(which).await? {
             Location::Here(sandbox) => Ok(sandbox),
             elsewhere => Err(elsewhere.describe(which)),
@@ -234,7 +237,7 @@ impl Locator<'_> {
     }
 
     /// Describes a sandbox, and why it runs nowhere if it should run.
-    pub(crate) async fn show_sandbox(&self, which: &str) -> Result<SandboxInfo> {
+    pub(crate) async fn show_sandbox(&self, which: &SandboxRef) -> Result<SandboxInfo> {
         let sandbox = self.sandboxes.find(which)?;
         if self.membership.is_some() {
             // Another host may have renewed or labelled it. Without the store, the last values do.

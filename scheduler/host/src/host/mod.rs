@@ -22,6 +22,7 @@ pub(crate) mod placement;
 pub(crate) mod predecessor;
 pub(crate) mod ready;
 pub(crate) mod registry;
+pub(crate) mod sandbox_ref;
 pub(crate) mod space;
 pub(crate) mod start_trials;
 

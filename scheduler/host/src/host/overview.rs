@@ -75,7 +75,7 @@ async fn describe_absent(host: &Host, id: SandboxId) -> Result<Option<SandboxInf
     let Some(stored) = host.store.client.sandbox(id).await? else {
         return Ok(None);
     };
-    let mut info = match host.locator().show_sandbox(&id.to_string()).await {
+    let mut info = match host.locator().show_sandbox(&id.into()).await {
         Err(e) if e.kind == ErrorKind::NotFound => return Ok(None),
         shown => shown?,
     };

@@ -20,6 +20,7 @@ use tidepool_store_client::SandboxRecord as StoredSandbox;
 use crate::context::HostContext;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{Context, HostError, Result};
+use crate::host::sandbox_ref::SandboxRef;
 use crate::sandbox::record::SandboxRecord;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::store::head::HeadGuess;
@@ -150,46 +151,82 @@ impl Registry {
         self.known.read().by_id.get(&id).cloned()
     }
 
-    /// Finds a known sandbox by its name, its id or a unique prefix of the id.
-    pub(crate) fn find(&self, which: &str) -> Result<Arc<Sandbox>> {
-        let found = self.search(which)?;
+    /// Returns the known sandbox that `which` may mean, and leaves `which` unbound. Another host
+    /// may have removed that sandbox, and given its name to a new one.
+    pub(crate) fn guess(&self, which: &SandboxRef) -> Result<Arc<Sandbox>> {
+        let found = match which.id() {
+            Some(id) => self.get(id),
+            None => self.search(which.text())?,
+        };
+        let found = found.ok_or_else(|| which.describe_absence())?;
         self.named.lock().insert(found.id);
         Ok(found)
     }
 
-    fn search(&self, which: &str) -> Result<Arc<Sandbox>> {
+    /// Finds a known sandbox without the store. In a cluster, the request must have located or
+    /// resolved `which` before.
+    pub(crate) fn find(&self, which: &SandboxRef) -> Result<Arc<Sandbox>> {
+        self.guess(which).inspect(|found| which.bind(found.id))
+    }
+
+    /// Searches by a name, an id or a unique prefix of an id.
+    fn search(&self, which: &str) -> Result<Option<Arc<Sandbox>>> {
         let named = self.known.read().list_named(which).into_iter();
         let rank = |s: &Arc<Sandbox>| (s.instance().is_some(), s.record.created_ms);
         if let Some(present) = named.max_by_key(rank) {
-            return Ok(present);
+            return Ok(Some(present));
         }
         let prefixed = self.known.read().list_prefixed(which);
         match prefixed.as_slice() {
-            [one] => Ok(Arc::clone(one)),
-            [] => Err(HostError::not_found(format!(
-                "there is no sandbox {which:?}; `tidepool sandbox list` lists all sandboxes"
-            ))),
+            [] | [_] => Ok(prefixed.into_iter().next()),
             _ => Err(HostError::invalid(format!(
                 "{which:?} begins the ids of several sandboxes"
             ))),
         }
     }
 
-    /// As [`Self::find`], but asks the store if the sandbox is unknown here.
-    pub(crate) async fn find_or_learn(&self, which: &str) -> Result<Arc<Sandbox>> {
-        match self.find(which) {
-            Ok(known) => Ok(known),
-            Err(_) => self.look_up(which).await,
+    /// As [`Self::find`], but asks the store unless the sandbox lives here or `which` is bound.
+    pub(crate) async fn resolve(&self, which: &SandboxRef) -> Result<Arc<Sandbox>> {
+        match self.guess(which) {
+            Ok(known) if which.id().is_some() || known.state() != SandboxState::Dead => {
+                which.bind(known.id);
+                Ok(known)
+            }
+            _ => self.look_up(which).await,
         }
     }
 
     /// As [`Self::find`], but always asks the store, and forgets what `which` no longer names.
-    pub(crate) async fn look_up(&self, which: &str) -> Result<Arc<Sandbox>> {
-        Ok(self.look_up_with_head(which).await?.0)
+    pub(crate) async fn look_up(&self, which: &SandboxRef) -> Result<Arc<Sandbox>> {
+        let (sandbox, _) = self.look_up_with_head(which).await?;
+        which.bind(sandbox.id);
+        Ok(sandbox)
     }
 
-    /// As [`Self::look_up`], with the newest turn that the store has named.
-    pub(crate) async fn look_up_with_head(&self, which: &str) -> Result<(Arc<Sandbox>, HeadGuess)> {
+    /// As [`Self::look_up`], with the newest turn that the store has named. Leaves `which` unbound.
+    pub(super) async fn look_up_with_head(
+        &self,
+        which: &SandboxRef,
+    ) -> Result<(Arc<Sandbox>, HeadGuess)> {
+        let stored = match which.id() {
+            Some(id) => self.learn_id(id).await?,
+            None => self.learn_name(which.text()).await?,
+        };
+        let sandbox = self.guess(which)?;
+        let own = stored.iter().find(|record| record.id == sandbox.id);
+        Ok((sandbox, own.map(HeadGuess::of_stored).unwrap_or_default()))
+    }
+
+    async fn learn_id(&self, id: SandboxId) -> Result<Vec<StoredSandbox>> {
+        let asked_at = Instant::now();
+        let suspects = Vec::from_iter(self.get(id));
+        let stored = Vec::from_iter(self.context.store.client.sandbox(id).await?);
+        self.replace_suspects(suspects, &stored, asked_at)?;
+        Ok(stored)
+    }
+
+    /// Learns and returns the records that a name, an id or the start of an id stands for.
+    async fn learn_name(&self, which: &str) -> Result<Vec<StoredSandbox>> {
         let client = &self.context.store.client;
         let asked_at = Instant::now();
         // Listed before the question, so that a sandbox that is made meanwhile is not forgotten.
@@ -206,7 +243,7 @@ impl Registry {
             // The store is of a release that cannot look up a name.
             Err(e) if e.kind() == ErrorKind::Invalid => {
                 self.learn_all().await?;
-                return Ok((self.find(which)?, HeadGuess::default()));
+                return Ok(Vec::new());
             }
             Err(e) => return Err(e.into()),
         };
@@ -217,7 +254,18 @@ impl Registry {
             };
             suspects.extend(prefixed);
         }
-        for record in &stored {
+        self.replace_suspects(suspects, &stored, asked_at)?;
+        Ok(stored)
+    }
+
+    /// Learns the stored records, and forgets the dead `suspects` that are not among them.
+    fn replace_suspects(
+        &self,
+        suspects: Vec<Arc<Sandbox>>,
+        stored: &[StoredSandbox],
+        asked_at: Instant,
+    ) -> Result<()> {
+        for record in stored {
             self.learn_reading(record, asked_at)?;
         }
         for sandbox in suspects {
@@ -226,9 +274,7 @@ impl Registry {
                 self.remove(sandbox.id);
             }
         }
-        let sandbox = self.find(which)?;
-        let own = stored.iter().find(|record| record.id == sandbox.id);
-        Ok((sandbox, own.map(HeadGuess::of_stored).unwrap_or_default()))
+        Ok(())
     }
 
     /// Learns the sandboxes of the store, and forgets those that are gone.

@@ -8,6 +8,7 @@ use tidepool_store_client::SandboxRecord as StoredSandbox;
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::uses::note_use;
 use crate::sandbox::record::{SandboxRecord, check_annotation};
 
@@ -34,7 +35,7 @@ pub(crate) async fn list_annotations(
 }
 
 /// The gateway reads the annotation of a snapshot or a template at each use, so this notes a use.
-pub(crate) async fn read_annotation(host: &Host, which: &str) -> Result<Annotation> {
+pub(crate) async fn read_annotation(host: &Host, which: &SandboxRef) -> Result<Annotation> {
     let (stored, record) = load_record(host, which).await?;
     if UsageKind::of_gateway_name(&stored.name).is_some() {
         note_use(host, stored.id).await?;
@@ -42,7 +43,11 @@ pub(crate) async fn read_annotation(host: &Host, which: &str) -> Result<Annotati
     Ok(build_annotation(&stored, record))
 }
 
-pub(crate) async fn replace_annotation(host: &Host, which: &str, new: Annotation) -> Result<()> {
+pub(crate) async fn replace_annotation(
+    host: &Host,
+    which: &SandboxRef,
+    new: Annotation,
+) -> Result<()> {
     check_annotation(&new.text)?;
     let (mut stored, mut record) = load_record(host, which).await?;
     // `new.version` is the version that the client read. The swap fails if it is outdated.
@@ -59,20 +64,21 @@ pub(crate) async fn replace_annotation(host: &Host, which: &str, new: Annotation
 /// Reads the present record of a sandbox, wherever that runs.
 pub(super) async fn load_record(
     host: &Host,
-    which: &str,
+    which: &SandboxRef,
 ) -> Result<(StoredSandbox, SandboxRecord)> {
     let client = &host.store.client;
-    let mut stored = client
-        .sandbox(host.sandboxes.find_or_learn(which).await?.id)
-        .await?;
+    let mut stored = match host.sandboxes.guess(which) {
+        Ok(known) => client.sandbox(known.id).await?,
+        Err(_) => None,
+    };
     if stored.is_none() {
-        // Another sandbox may have its name by now.
-        stored = client
-            .sandbox(host.sandboxes.look_up(which).await?.id)
-            .await?;
+        // Another sandbox may have the name by now.
+        let found = host.sandboxes.look_up(which).await?;
+        stored = client.sandbox(found.id).await?;
     }
-    let absent = || HostError::not_found(format!("there is no sandbox {which:?}"));
+    let absent = || which.describe_absence();
     let stored = stored.ok_or_else(absent)?;
+    which.bind(stored.id);
     let record = SandboxRecord::open(&host.store, &stored)?;
     Ok((stored, record.ok_or_else(absent)?))
 }

@@ -18,6 +18,7 @@ use tokio::sync::mpsc::{Receiver, Sender};
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::key::generate_key;
 use crate::operations::checkpoint::take_checkpoint;
 use crate::sandbox::Sandbox;
@@ -123,7 +124,7 @@ async fn save_job(host: &Host, sandbox: &Sandbox, key: &str) -> Result<()> {
 /// Sends input to a background command.
 pub(crate) async fn send_input(
     host: Arc<Host>,
-    which: &str,
+    which: &SandboxRef,
     key: &str,
     input: SendInput,
 ) -> Result<()> {
@@ -177,7 +178,7 @@ async fn save_input(
 }
 
 /// Describes the running commands of a sandbox.
-pub(crate) async fn list_jobs(host: &Host, which: &str) -> Result<Vec<JobInfo>> {
+pub(crate) async fn list_jobs(host: &Host, which: &SandboxRef) -> Result<Vec<JobInfo>> {
     let sandbox = host.sandboxes.find(which)?;
     let copy = sandbox.find_copy().await?;
     let list = async {

@@ -14,6 +14,7 @@ use tidepool_scheduler_core::changes::{VisibleRoot, list_changes};
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::uses::note_use;
 use crate::store::transfer::source_error;
 
@@ -30,7 +31,7 @@ const SEARCH_TIME: Duration = Duration::from_secs(2);
 /// Lists a page of the paths that differ between two checkpoints.
 pub(crate) async fn list_changed_paths(
     host: &Host,
-    which: &str,
+    which: &SandboxRef,
     range: ChangeRange,
 ) -> Result<ChangePage> {
     let [(from, before), (to, after)] = resolve_both(host, which, &range.from, &range.to).await?;
@@ -60,7 +61,7 @@ pub(crate) async fn list_changed_paths(
 /// Lists a page of the lines in which a file differs between two checkpoints.
 pub(crate) async fn list_changed_lines(
     host: &Host,
-    which: &str,
+    which: &SandboxRef,
     range: LineRange,
 ) -> Result<LinePage> {
     let [(_, before), (_, after)] = resolve_both(host, which, &range.from, &range.to).await?;
@@ -70,7 +71,7 @@ pub(crate) async fn list_changed_lines(
 
 async fn resolve_both(
     host: &Host,
-    which: &str,
+    which: &SandboxRef,
     from: &str,
     to: &str,
 ) -> Result<[(CheckpointId, Manifest); 2]> {

@@ -9,13 +9,14 @@ use crate::backend::instance::Member;
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::checkpoint::find_newest_checkpoint;
 use crate::sandbox::commands::{MAX_COMMAND, describe_command};
 use crate::sandbox::members::{find_init_of, list_running};
 use crate::sandbox::{Sandbox, shorten};
 
 /// Lists the commands under way in a sandbox, oldest first.
-pub(crate) async fn list_execs(host: &Host, which: &str) -> Result<Vec<ExecInfo>> {
+pub(crate) async fn list_execs(host: &Host, which: &SandboxRef) -> Result<Vec<ExecInfo>> {
     let sandbox = host.sandboxes.find(which)?;
     if sandbox.is_asleep() {
         return list_sleeping_execs(host, &sandbox).await;
@@ -96,7 +97,12 @@ async fn describe_detached(sandbox: &Sandbox, jobs: &[(Member, JobInfo)]) -> Res
 }
 
 /// Sends a signal to all processes of a running command.
-pub(crate) async fn signal_exec(host: &Host, which: &str, key: &str, signal: u8) -> Result<()> {
+pub(crate) async fn signal_exec(
+    host: &Host,
+    which: &SandboxRef,
+    key: &str,
+    signal: u8,
+) -> Result<()> {
     let sandbox = host.sandboxes.find(which)?;
     if sandbox.state() == SandboxState::Paused {
         return Err(sandbox.describe_pause());
@@ -114,7 +120,7 @@ pub(crate) async fn signal_exec(host: &Host, which: &str, key: &str, signal: u8)
 }
 
 /// Finds a running command, to send it input.
-pub(crate) fn find_control(host: &Host, which: &str, key: &str) -> Result<JobControl> {
+pub(crate) fn find_control(host: &Host, which: &SandboxRef, key: &str) -> Result<JobControl> {
     let sandbox = host.sandboxes.find(which)?;
     let control = sandbox.running_commands().find_control(key);
     control.ok_or_else(|| describe_unknown_exec(&sandbox, key))

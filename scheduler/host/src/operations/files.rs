@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::key::checked_key;
 use crate::operations::exec::{check_request, run_exec};
 use crate::operations::replays::note_replayed_change;
@@ -63,7 +64,7 @@ impl<T> Changed<T> {
 impl Files {
     pub(crate) fn new(
         host: Arc<Host>,
-        which: &str,
+        which: &SandboxRef,
         user: Option<String>,
         as_root: bool,
         service: Option<&str>,

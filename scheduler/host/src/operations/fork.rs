@@ -22,6 +22,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::ready::entry::Claim;
 use crate::host::ready::order::{Order, Purpose, Source};
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::checkpoint::take_newest_checkpoint;
 use crate::operations::create::{
     admit_new, admit_to_team, check_sandbox_name, join_team, register_name, register_sandbox,
@@ -64,7 +65,7 @@ pub(crate) enum Company {
 /// Makes a new sandbox from a checkpoint of another.
 pub(crate) async fn fork_sandbox(
     host: &Host,
-    which: &str,
+    which: &SandboxRef,
     request: ForkRequest,
     company: Company,
     report: Reporter,
@@ -72,7 +73,7 @@ pub(crate) async fn fork_sandbox(
     let since = Instant::now();
     check_sandbox_name(&request.name)?;
     // The parent may run on another host and be unknown here.
-    let parent = host.sandboxes.find_or_learn(which).await?;
+    let parent = host.sandboxes.resolve(which).await?;
     let team = admit_to_team(host, &request.name).await?;
     note_use(host, parent.id).await?;
     parent.wait_for_deferred_checkpoint().await;

@@ -8,6 +8,7 @@ use tidepool_proto::{CheckpointId, TurnNo};
 
 use crate::error::Result;
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::checkpoint::find_newest_checkpoint;
 use crate::operations::present::{Access, save_present_here};
 use crate::operations::uses::note_use;
@@ -16,7 +17,7 @@ use crate::store::records::StoredTurn;
 /// Lists a sandbox's turns from `from` on.
 pub(crate) async fn list_turns(
     host: &Host,
-    which: &str,
+    which: &SandboxRef,
     from: TurnNo,
     limit: u32,
 ) -> Result<Vec<TurnInfo>> {
@@ -26,7 +27,10 @@ pub(crate) async fn list_turns(
 }
 
 /// Lists a sandbox's checkpoints, oldest first.
-pub(crate) async fn list_checkpoints(host: &Host, which: &str) -> Result<Vec<CheckpointInfo>> {
+pub(crate) async fn list_checkpoints(
+    host: &Host,
+    which: &SandboxRef,
+) -> Result<Vec<CheckpointInfo>> {
     let sandbox = host.sandboxes.find(which)?;
     let all = host.store.manifests(sandbox.id).await?;
     Ok(all
@@ -38,7 +42,7 @@ pub(crate) async fn list_checkpoints(host: &Host, which: &str) -> Result<Vec<Che
 /// Describes one checkpoint.
 pub(crate) async fn show_checkpoint(
     host: &Host,
-    which: &str,
+    which: &SandboxRef,
     checkpoint: &str,
 ) -> Result<CheckpointInfo> {
     let sandbox = host.sandboxes.find(which)?;
@@ -53,7 +57,7 @@ pub(crate) async fn show_checkpoint(
 /// Removes one checkpoint, and describes it.
 pub(crate) async fn remove_checkpoint(
     host: &Host,
-    which: &str,
+    which: &SandboxRef,
     checkpoint: &str,
 ) -> Result<CheckpointInfo> {
     let info = show_checkpoint(host, which, checkpoint).await?;
@@ -68,7 +72,7 @@ pub(crate) async fn remove_checkpoint(
 /// Compares two checkpoints of a sandbox. Without `to`, it takes the present state.
 pub(crate) async fn compare_checkpoints(
     host: &Arc<Host>,
-    which: &str,
+    which: &SandboxRef,
     from: &str,
     to: Option<&str>,
     access: Access,

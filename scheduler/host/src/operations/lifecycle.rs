@@ -8,6 +8,7 @@ use tidepool_scheduler_core::life_cycle::LifeEvent;
 use crate::clock::now_ms;
 use crate::error::{Context, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::call_gaps::{CallGap, GapSearch};
 use crate::operations::give_up::{Processes, cut_calls, save_in_gap};
 use crate::operations::quotas::QuotaShare;
@@ -22,7 +23,7 @@ const MARK_TIME: Duration = Duration::from_secs(5);
 const REMOVAL_TIME: Duration = Duration::from_secs(10);
 
 /// Checkpoints a sandbox and ends it. No host starts it again until it is restored.
-pub(crate) async fn stop_sandbox(host: &Host, which: &str, files_only: bool) -> Result<()> {
+pub(crate) async fn stop_sandbox(host: &Host, which: &SandboxRef, files_only: bool) -> Result<()> {
     let sandbox = host.sandboxes.find(which)?;
     let processes = if files_only {
         Processes::Dropped
@@ -122,7 +123,7 @@ async fn end_until_restored(host: &Host, sandbox: &Sandbox, state: &mut TurnStat
 /// Removes a sandbox from this host, and on request its checkpoints from the store.
 pub(crate) async fn remove_sandbox(
     host: &Host,
-    which: &str,
+    which: &SandboxRef,
     delete_checkpoints: bool,
 ) -> Result<()> {
     let sandbox = host.sandboxes.find(which)?;

@@ -10,6 +10,7 @@ use tidepool_scheduler_core::expiry::{Sighting, renew_lifetime};
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::annotations::load_record;
 use crate::sandbox::Sandbox;
 use crate::sandbox::record::SandboxRecord;
@@ -53,7 +54,7 @@ pub(crate) fn inherit_lifetime(parent: &Sandbox) -> Option<Lifetime> {
 /// Begins the time to live of a sandbox anew. It neither wakes the sandbox nor asks its host.
 pub(crate) async fn renew_sandbox(
     host: &Host,
-    which: &str,
+    which: &SandboxRef,
     request: RenewSandbox,
 ) -> Result<(SandboxId, Renewal)> {
     loop {

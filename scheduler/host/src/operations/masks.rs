@@ -97,8 +97,7 @@ pub(crate) fn omit_unproven_mask(host: &Host, info: &mut SandboxInfo) {
 pub(crate) async fn is_masked_at_end(host: &Host, sandbox: &Sandbox) -> Option<bool> {
     let mut mask = look_at_mask(host, sandbox, REMOVAL_WAIT).await;
     if mask.is_none() && sandbox.state() == SandboxState::Dead {
-        let id = sandbox.id.to_string();
-        let mut info = host.locator().show_sandbox(&id).await.ok()?;
+        let mut info = host.locator().show_sandbox(&sandbox.id.into()).await.ok()?;
         complete_mask(host, &mut info, SHORT_WAIT).await.ok()?;
         mask = info.mask;
     }

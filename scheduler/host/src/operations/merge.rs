@@ -22,6 +22,7 @@ use crate::backend::abilities::Ability;
 use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::key::checked_key;
 use crate::operations::checkpoint::{
     find_newest_checkpoint, take_checkpoint_of_files, take_newest_checkpoint,
@@ -58,13 +59,13 @@ struct SandboxMerge {
 /// Merges the file changes of another sandbox, or tells what that would change.
 pub(crate) async fn merge_sandbox(
     host: Arc<Host>,
-    which: &str,
+    (which, source): (&SandboxRef, &SandboxRef),
     request: MergeRequest,
     report: Reporter,
 ) -> Result<MergeInfo> {
     let key = checked_key(request.key, "merge")?;
     let sandbox = host.sandboxes.find(which)?;
-    let other = host.sandboxes.find_or_learn(&request.from).await?;
+    let other = host.sandboxes.resolve(source).await?;
     if other.id == sandbox.id {
         return Err(HostError::invalid("a sandbox cannot be merged into itself"));
     }

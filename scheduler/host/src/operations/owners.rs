@@ -7,6 +7,7 @@ use tidepool_proto::{ErrorKind, ErrorReason};
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::annotations::load_record;
 use crate::operations::masks::{HANDLE_WAIT, complete_mask};
 use crate::sandbox::Sandbox;
@@ -14,7 +15,11 @@ use crate::sandbox::Sandbox;
 const MAX_OWNER_BYTES: usize = 64;
 
 /// Makes `owner` the only client of those that name an owner. It does not wake the sandbox.
-pub(crate) async fn take_over(host: &Host, which: &str, owner: String) -> Result<SandboxInfo> {
+pub(crate) async fn take_over(
+    host: &Host,
+    which: &SandboxRef,
+    owner: String,
+) -> Result<SandboxInfo> {
     if !valid_label(&owner, MAX_OWNER_BYTES) {
         return Err(HostError::invalid(format!(
             "\"{owner:.80}\" cannot name an owner: use 1 to {MAX_OWNER_BYTES} letters, digits and \
@@ -33,7 +38,7 @@ pub(crate) async fn take_over(host: &Host, which: &str, owner: String) -> Result
         break (stored.id, stored.meta_version + 1, record);
     };
     // A host that has got the sandbox meanwhile may have read the old record. A retry goes there.
-    let sandbox = host.locator().find_here(&id.to_string()).await?;
+    let sandbox = host.locator().find_here(&id.into()).await?;
     sandbox.learn_record(version, &record);
     let mut info = host.sandboxes.describe(&sandbox);
     complete_mask(host, &mut info, HANDLE_WAIT).await?;

@@ -6,13 +6,14 @@ use tidepool_scheduler_core::life_cycle::LifeEvent;
 use crate::clock::now_ms;
 use crate::error::{Context, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::groups::start_order::finish_restore;
 use crate::sandbox::hooks::{Hook, run_hook};
 use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 
 /// Freezes a sandbox with everything that runs in it, and takes a checkpoint.
-pub(crate) async fn pause_sandbox(host: &Host, which: &str) -> Result<SandboxInfo> {
+pub(crate) async fn pause_sandbox(host: &Host, which: &SandboxRef) -> Result<SandboxInfo> {
     let sandbox = host.sandboxes.find(which)?;
     // Do not pause an agent in the middle of an answer: checkpoints would hold half of it.
     let mut state = sandbox.begin_turn().await;
@@ -42,7 +43,7 @@ pub(crate) async fn pause_instance(
 }
 
 /// Lets a paused sandbox run again.
-pub(crate) async fn resume_sandbox(host: &Host, which: &str) -> Result<SandboxInfo> {
+pub(crate) async fn resume_sandbox(host: &Host, which: &SandboxRef) -> Result<SandboxInfo> {
     let sandbox = host.sandboxes.find(which)?;
     let mut state = sandbox.lock_turn_state().await;
     let epoch = state.epoch;

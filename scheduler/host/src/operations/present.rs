@@ -38,7 +38,7 @@ pub(crate) async fn save_present(host: &Arc<Host>, sandbox: &Arc<Sandbox>, acces
 
 async fn ask_holder(host: &Host, sandbox: &Sandbox, access: Access) -> Result<bool> {
     let id = sandbox.id.to_string();
-    let location = host.locator().locate_sandbox(&id).await?;
+    let location = host.locator().locate_sandbox(&sandbox.id.into()).await?;
     let (Some(membership), Location::At(remote)) = (&host.membership, location) else {
         return Ok(false);
     };

@@ -10,6 +10,7 @@ use tidepool_proto::api::{KeepReady, ReadyInfo};
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::ready::order::{Order, Purpose, Source};
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::fork::order_plain_fork;
 use crate::operations::uses::note_use;
 
@@ -24,7 +25,7 @@ const STORE_INTERVAL: Duration = Duration::from_secs(2);
 /// Sets the number of ready instances of a checkpoint, and waits for their restores.
 pub(crate) async fn keep_ready(
     host: &Host,
-    name: &str,
+    name: &SandboxRef,
     which: &str,
     request: KeepReady,
 ) -> Result<ReadyInfo> {

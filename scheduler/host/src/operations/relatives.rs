@@ -11,6 +11,7 @@ use tidepool_proto::teams::is_visible;
 
 use crate::error::Result;
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::sandbox::Sandbox;
 use crate::sandbox::record::ForkPoint;
 
@@ -20,7 +21,7 @@ const MAX_FORKS: u32 = 200;
 pub(crate) async fn list_relatives(
     host: &Host,
     team: Option<&str>,
-    which: &str,
+    which: &SandboxRef,
     range: &ForkRange,
 ) -> Result<Relatives> {
     let sandbox = host.sandboxes.look_up(which).await?;

@@ -13,6 +13,7 @@ use tidepool_proto::{ErrorKind, ErrorReason, TurnNo};
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::locator::Location;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::masks::{SHORT_WAIT, complete_mask};
 use crate::operations::verification::verify_checkpoint;
 use crate::progress::Reporter;
@@ -32,7 +33,7 @@ pub(crate) async fn find_made(
     };
     let sandbox = host
         .sandboxes
-        .look_up(name)
+        .look_up(&SandboxRef::new(name))
         .await
         .map_err(|e| explain_absence(e, name))?;
     match &sandbox.record.origin {
@@ -75,7 +76,7 @@ pub(crate) async fn describe_complete(host: &Host, sandbox: &Sandbox) -> Result<
 
 async fn ask_holder(host: &Host, sandbox: &Sandbox) -> Result<SandboxInfo> {
     let id = sandbox.id.to_string();
-    let location = host.locator().locate_sandbox(&id).await?;
+    let location = host.locator().locate_sandbox(&sandbox.id.into()).await?;
     let mut info = match (&host.membership, location) {
         (Some(membership), Location::At(remote)) => {
             let call = calls::show_sandbox(&id);

@@ -10,6 +10,7 @@ use tidepool_proto::{MAX_CHUNK_LEN, TurnNo};
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::store::transfer::Store;
 
 const DEFAULT_BYTES: u32 = 64 << 10;
@@ -17,7 +18,7 @@ const MAX_BYTES: u32 = 1 << 20;
 
 pub(crate) async fn read_turn_output(
     host: &Host,
-    which: &str,
+    which: &SandboxRef,
     turn: TurnNo,
     range: &OutputRange,
 ) -> Result<OutputPage> {

@@ -57,22 +57,26 @@ impl Store {
         found.map(|found| self.open_row(&found)).transpose()
     }
 
-    /// Keeps the first response of a key. A sandbox that is gone keeps none.
+    /// Keeps the first response of a key. Fails with `NotFound` if its sandbox is gone.
     pub(crate) async fn keep_response(&self, row: &ResponseRow, new: &KeptResponse) -> Result<()> {
         let sealed = self.seal_row(row.name.clone(), 1, new);
         loop {
             let holder = match row.sandbox {
                 Some(id) => match self.client.sandbox(id).await? {
                     Some(stored) => Some((id, stored.epoch)),
-                    None => return Ok(()),
+                    None => return Err(HostError::not_found(format!("sandbox {id} was removed"))),
                 },
                 None => None,
             };
             let written = self.client.write_row(holder, sealed.clone()).await;
             match written.map_err(HostError::from) {
                 Err(e) if e.kind == ErrorKind::Fenced => continue,
-                // The same request has come twice, or the sandbox has just been removed.
-                Err(e) if matches!(e.kind, ErrorKind::Conflict | ErrorKind::NotFound) => {}
+                Err(e) if e.kind == ErrorKind::Conflict => match self.find_response(row).await? {
+                    // The same request has come twice.
+                    Some(first) if first.request == new.request => {}
+                    Some(_) => return Err(HostError::conflict("another request has taken it")),
+                    None => return Err(e),
+                },
                 written => written?,
             }
             return self.remove_old_responses(row).await;

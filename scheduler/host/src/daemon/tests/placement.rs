@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use super::rig::Rig;
+use crate::host::sandbox_ref::SandboxRef;
 
 #[test]
 fn drain_checks_the_fit_of_a_group_whose_default_service_is_idle() {
@@ -11,7 +12,7 @@ fn drain_checks_the_fit_of_a_group_whose_default_service_is_idle() {
     rig.create("g", json!({"group": {"services": services}}))
         .unwrap();
     let host = &rig.daemon.host;
-    let group = host.sandboxes.find("g").unwrap();
+    let group = host.sandboxes.find(&SandboxRef::new("g")).unwrap();
     let find_origin = || {
         rig.runtime
             .block_on(host.describe_running(&group, 0))

@@ -6,13 +6,14 @@ use tidepool_proto::api::groups::{Service, ServiceStatus};
 use super::program::{Program, ProgramState};
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::key::{SERVICE_JOB, generate_key};
 use crate::sandbox::Sandbox;
 use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::guard::TurnGuard;
 use crate::turn::command::FinishedCommand;
 
-pub(crate) async fn list_services(host: &Host, which: &str) -> Result<Vec<ServiceStatus>> {
+pub(crate) async fn list_services(host: &Host, which: &SandboxRef) -> Result<Vec<ServiceStatus>> {
     let sandbox = host.sandboxes.find(which)?;
     let Some(plan) = &sandbox.record.spec.group else {
         return Ok(Vec::new());

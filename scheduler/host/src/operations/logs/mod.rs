@@ -21,6 +21,7 @@ use self::cursor::Cursor;
 use self::merge::{Journaled, Merge, keep_tail};
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::key::ENTRYPOINT_KEY;
 use crate::operations::turn_output::read_range;
 use crate::sandbox::Sandbox;
@@ -64,8 +65,8 @@ struct Reader<'a> {
     after: Option<Cursor>,
 }
 
-pub(crate) async fn read_log(host: &Host, which: &str, query: &LogQuery) -> Result<LogPage> {
-    let sandbox = host.sandboxes.find_or_learn(which).await?;
+pub(crate) async fn read_log(host: &Host, which: &SandboxRef, query: &LogQuery) -> Result<LogPage> {
+    let sandbox = host.sandboxes.resolve(which).await?;
     let mut query = query.clone();
     if let Some(service) = &query.service {
         sandbox.record.choose_service(Some(service))?;

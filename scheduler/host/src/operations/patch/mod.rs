@@ -26,6 +26,7 @@ use self::fork_identity::ForkIdentity;
 use self::git_format::{Version, format_change};
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::changes::load_visible_root;
 use crate::operations::checkpoint::find_newest_checkpoint;
 use crate::operations::present::{Access, save_present};
@@ -48,7 +49,7 @@ const CHECKPOINT_PAUSE: Duration = Duration::from_millis(50);
 
 pub(crate) async fn make_patch(
     host: &Arc<Host>,
-    which: &str,
+    which: &SandboxRef,
     query: PatchQuery,
     access: Access,
 ) -> Result<Patch> {

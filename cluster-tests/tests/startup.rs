@@ -8,7 +8,7 @@ use std::process::Command;
 
 use serde_json::Value;
 use tempfile::NamedTempFile;
-use tidepool_cluster_tests::output::stdout_of;
+use tidepool_cluster_tests::output::{EXIT_FAILED, stdout_of};
 use tidepool_cluster_tests::{
     CommandOutput, Fleet, StoreProcess, TestHost, issue_certificate, program, wait_until,
 };
@@ -175,4 +175,19 @@ fn bad_value_in_the_file_stops_the_start_and_is_named() {
     let expected = format!("{}: key `sandbox-memory`", file.path().display());
     assert_eq!(output.code, 2, "{output:?}");
     assert!(output.stderr.contains(&expected), "{output:?}");
+}
+
+#[test]
+fn empty_list_of_rights_grants_nothing_and_an_empty_filter_warns() {
+    let mut host = TestHost::new();
+    let _file = configure(&mut host, "lend-path = []\nwebhook-kind = []");
+    host.env.push(("TIDEPOOL_REGISTRIES".into(), String::new()));
+    host.start();
+    wait_for_log(&host, "key `webhook-kind` is an empty list");
+    let dir = tempfile::tempdir().unwrap();
+    let mount = format!("--mount={}:/mnt:ro", dir.path().display());
+    host.cli(["sandbox", "create", "a", "small", &mount])
+        .assert_refused(EXIT_FAILED, "does not lend");
+    host.cli(["image", "pull", "127.0.0.1:1/app"])
+        .assert_refused(EXIT_FAILED, "`registries` does not allow");
 }

@@ -15,11 +15,21 @@ use tidepool_proto::needs;
 use tidepool_proto::size::parse_size;
 use tidepool_proto::teams::is_team_name;
 use tidepool_startup::address::{Address, parse_listen_address};
+use tidepool_startup::config_file::ListKeys;
 use tidepool_startup::lifetime::parse_lifetime;
 use tidepool_startup::seconds::{parse_seconds, parse_shown_time};
 use tidepool_store_node::UpkeepOptions;
 
 pub use self::groups::*;
+
+/// The lists whose absence means more than "no items".
+pub const LIST_KEYS: ListKeys<'_> = ListKeys {
+    rights: &["lend-path", "registries"],
+    defaults: &[
+        ("store", "this host uses its embedded store or its token's"),
+        ("webhook-kind", "webhooks get the events of all kinds"),
+    ],
+};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum VmAccelerator {
@@ -496,9 +506,32 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "spot = 'aws'\njoin = very_secret\n").unwrap();
         let arguments = ["host".into(), "--config".into(), file.path().into()];
-        let text = parse_options::<Config>(arguments).unwrap_err().to_string();
+        let parsed = parse_options::<Config>(arguments, &LIST_KEYS);
+        let text = parsed.unwrap_err().to_string();
         assert!(text.contains("line 2, column 8"), "{text}");
         assert!(!text.contains("very_secret"), "{text}");
+    }
+
+    #[test]
+    fn empty_list_never_means_a_default_in_silence() {
+        let command = Config::command();
+        let is_list = |option: &clap::Arg| matches!(option.get_action(), clap::ArgAction::Append);
+        let mut emptied = Vec::new();
+        for (key, option) in list_keys(&command).filter(|(_, option)| is_list(option)) {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, format!("{key} = []")).unwrap();
+            let arguments = ["host".into(), "--config".into(), file.path().into()];
+            let parsed = parse_options::<Config>(arguments, &LIST_KEYS).unwrap();
+            let lends_nothing = parsed.options.lend_path == [PathBuf::from(NO_PATH)];
+            let is_closed = lends_nothing || parsed.options.registries.registries == ["none"];
+            let has_default = option.get_help().unwrap().to_string().contains("[default");
+            assert!(
+                !has_default || is_closed || !parsed.warnings.is_empty(),
+                "{key}"
+            );
+            emptied.extend(is_closed.then_some(key));
+        }
+        assert_eq!(emptied, ["lend-path", "registries"]);
     }
 
     #[test]
@@ -514,7 +547,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, text).unwrap();
         let arguments = ["host".into(), "--config".into(), file.path().into()];
-        let config: Config = parse_options(arguments).unwrap();
+        let config: Config = parse_options(arguments, &LIST_KEYS).unwrap().options;
         assert_eq!(config.limits.sandbox_memory, Some(4 << 30));
     }
 }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tidepool_host::api;
-use tidepool_host::config::Config;
+use tidepool_host::config::{Config, LIST_KEYS};
 use tidepool_host::container::apparmor;
 use tidepool_host::disks::server as disk_server;
 use tidepool_host::images::hook as image_hook;
@@ -61,8 +61,8 @@ fn main() -> ExitCode {
     // SAFETY: no other thread has been started.
     unsafe { service_manager::take_socket() };
     manuals::write_if_asked::<Cli>();
-    let Cli { config } =
-        config_file::parse_options(std::env::args_os()).unwrap_or_else(|e| e.exit());
+    let parsed = config_file::parse_options::<Cli>(std::env::args_os(), &LIST_KEYS);
+    let parsed = parsed.unwrap_or_else(|e| e.exit());
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -70,9 +70,12 @@ fn main() -> ExitCode {
         .with_ansi(std::io::stderr().is_terminal())
         .with_writer(std::io::stderr)
         .init();
+    for warning in parsed.warnings {
+        tracing::warn!("{warning}");
+    }
     raise_open_file_limit();
     apparmor::leave_profiles();
-    match run_daemon(config) {
+    match run_daemon(parsed.options.config) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             eprintln!("tidepool-host: error: {e}");

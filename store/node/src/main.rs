@@ -201,7 +201,9 @@ fn main() -> ExitCode {
     // SAFETY: no other thread has been started.
     unsafe { service_manager::take_socket() };
     manuals::write_if_asked::<Cli>();
-    let cli = config_file::parse_options(std::env::args_os()).unwrap_or_else(|e| e.exit());
+    // A node has no list of rights, and no list with a default.
+    let parsed = config_file::parse_options(std::env::args_os(), &Default::default());
+    let cli = parsed.unwrap_or_else(|e| e.exit()).options;
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
     tracing_subscriber::fmt()
         .with_env_filter(filter)

@@ -21,23 +21,54 @@ struct Setting {
     values: Vec<String>,
 }
 
+/// The keys of a program for which an empty list must not pass for an absent option.
+#[derive(Default)]
+pub struct ListKeys<'a> {
+    /// Lists of rights. An empty one stands for the value `none`.
+    pub rights: &'a [&'a str],
+    /// Lists that mean their default if they are empty, each with the words for that default.
+    pub defaults: &'a [(&'a str, &'a str)],
+}
+
+/// The options of a program.
+#[derive(Debug)]
+pub struct Parsed<T> {
+    pub options: T,
+    /// The program logs them once it has a log.
+    pub warnings: Vec<String>,
+}
+
 /// Parses a command line, and completes it from the file of `--config`, if it has one.
 pub fn parse_options<T: Parser>(
     arguments: impl IntoIterator<Item = OsString>,
-) -> Result<T, clap::Error> {
+    lists: &ListKeys<'_>,
+) -> Result<Parsed<T>, clap::Error> {
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
     // Required options may still come from the file.
     let mut lenient = T::command().ignore_errors(true);
     let given = lenient.try_get_matches_from_mut(&arguments)?;
     let (command, given) = find_subcommand(&lenient, &given);
+    let mut warnings = Vec::new();
     let Ok(Some(file)) = given.try_get_one::<PathBuf>(FILE_OPTION) else {
-        return T::try_parse_from(arguments);
+        return T::try_parse_from(arguments).map(|options| Parsed { options, warnings });
     };
     let settings = read_settings(file, command, given).map_err(|why| describe_error(file, &why))?;
     for Setting { key, values } in &settings {
         arguments.extend(values.iter().map(|v| format!("--{key}={v}").into()));
+        if !values.is_empty() {
+            continue;
+        }
+        if lists.rights.contains(&key.as_str()) {
+            arguments.push(format!("--{key}=none").into());
+        } else if let Some((_, default)) = lists.defaults.iter().find(|(known, _)| known == key) {
+            let file = file.display();
+            warnings.push(format!(
+                "{file}: key `{key}` is an empty list, so {default}"
+            ));
+        }
     }
-    T::try_parse_from(arguments).map_err(|e| blame_file(e, file, &settings))
+    let options = T::try_parse_from(arguments).map_err(|e| blame_file(e, file, &settings))?;
+    Ok(Parsed { options, warnings })
 }
 
 fn find_subcommand<'a>(

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Parser;
-use tidepool_startup::config_file::parse_options;
+use tidepool_startup::config_file::{ListKeys, parse_options};
 
 #[derive(Debug, Parser)]
 struct Options {
@@ -33,7 +33,9 @@ fn parse(text: &str, flags: &[&str]) -> Result<Options, String> {
     std::fs::write(&file, text).unwrap();
     let path = file.path().to_str().unwrap();
     let arguments = [&["program"], flags, &["--config", path]].concat();
-    parse_options(arguments.into_iter().map(OsString::from)).map_err(|e| {
+    let arguments = arguments.into_iter().map(OsString::from);
+    let parsed = parse_options(arguments, &ListKeys::default());
+    parsed.map(|parsed| parsed.options).map_err(|e| {
         assert_eq!(e.exit_code(), 2, "{e}");
         e.to_string().replace(path, "FILE")
     })
@@ -107,7 +109,8 @@ fn missing_file_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("absent.toml");
     let arguments = ["program".into(), "--config".into(), file.clone().into()];
-    let error = parse_options::<Options>(arguments).unwrap_err().to_string();
+    let parsed = parse_options::<Options>(arguments, &ListKeys::default());
+    let error = parsed.unwrap_err().to_string();
     let expected = format!("{}: cannot read it", file.display());
     assert!(error.contains(&expected), "{error}");
 }

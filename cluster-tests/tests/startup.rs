@@ -1,6 +1,7 @@
 //! The start of a host as a service: from a configuration file, with host names, before its peers,
 //! and as a lone host that founds or joins a cluster.
 
+mod founding;
 mod large_fleet;
 
 use std::path::Path;

@@ -141,19 +141,34 @@ pub async fn resolve_all(addresses: &[Address]) -> Vec<SocketAddr> {
 
 /// Finds the address from which this machine reaches its store's nodes. No packet is sent.
 pub async fn find_own_address(nodes: &[Address]) -> Result<IpAddr, AddressError> {
-    let (mut sources, mut failure) = (Vec::new(), None);
+    let (mut targets, mut failure) = (Vec::new(), None);
     for node in nodes {
         match node.resolve().await {
-            Ok(addrs) => sources.extend(addrs.iter().filter_map(find_source)),
+            Ok(addrs) => targets.extend(addrs),
             Err(e) => failure = Some(e),
         }
     }
+    // The way to another machine comes first: this machine's own name may lead to Docker's bridge.
+    targets.sort_by_cached_key(|target| is_local(target.ip()));
+    let sources = Vec::from_iter(targets.iter().filter_map(find_source));
     // The machine's own name may lead to loopback, which serves only if all nodes are there.
     match (sources.iter().find(|ip| !ip.is_loopback()), failure) {
         (Some(ip), _) => Ok(*ip),
         (None, Some(failure)) => Err(failure),
         (None, None) => sources.first().copied().ok_or(AddressError::NoRoute),
     }
+}
+
+/// Returns whether this machine has the address. No packet is sent.
+pub fn is_local(ip: IpAddr) -> bool {
+    // With `ip_nonlocal_bind`, any address can be bound, but only an own one has a route.
+    let socket = UdpSocket::bind((ip, 0));
+    socket.is_ok_and(|socket| {
+        socket
+            .local_addr()
+            .and_then(|own| socket.connect(own))
+            .is_ok()
+    })
 }
 
 fn find_source(target: &SocketAddr) -> Option<IpAddr> {

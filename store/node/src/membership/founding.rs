@@ -2,13 +2,13 @@
 //! `tidepool-store run --secret` calls this. See `docs/design/22-joining.md`.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use quinn::Endpoint;
 use tidepool_basics::tasks;
-use tidepool_startup::address::Address;
+use tidepool_startup::address::{Address, is_local};
 use tidepool_startup::service_manager::report_status;
 use tidepool_store_client::{Client, ClientConfig, ClientIdentity};
 
@@ -46,7 +46,8 @@ pub async fn found_or_join(cfg: &NodeConfig, secret: &StoreSecret) -> Result<(),
         let mut peers = Vec::new();
         for name in &cfg.peers {
             let addrs = name.resolve().await.unwrap_or_default();
-            peers.push(Peer::judge(name, addrs, own_addr));
+            let spares = list_spare_addresses(&addrs, cfg.listen, own_addr);
+            peers.push(Peer::judge(name, addrs, own_addr, &spares));
         }
         let addrs = BTreeSet::from_iter(peers.iter().flat_map(|peer| peer.others.clone()));
         let found = probe_all(&Vec::from_iter(addrs), &operator).await;
@@ -75,6 +76,23 @@ pub async fn found_or_join(cfg: &NodeConfig, secret: &StoreSecret) -> Result<(),
     }
 }
 
+/// Lists the addresses of one name that are this machine's and no other node's, such as that of
+/// Docker's bridge.
+fn list_spare_addresses(
+    addrs: &[SocketAddr],
+    listen: SocketAddr,
+    own: SocketAddr,
+) -> Vec<SocketAddr> {
+    let is_spare = |addr: &SocketAddr| {
+        // A node that listens on one address leaves the others to further nodes of its machine.
+        let is_unused = || addrs.contains(&own) && UdpSocket::bind(addr).is_ok();
+        addr.port() == listen.port()
+            && is_local(addr.ip())
+            && (listen.ip().is_unspecified() || is_unused())
+    };
+    addrs.iter().copied().filter(is_spare).collect()
+}
+
 /// One name in `--peers`.
 struct Peer {
     name: String,
@@ -85,10 +103,15 @@ struct Peer {
 
 impl Peer {
     /// Debian gives a machine's own name the address 127.0.1.1.
-    fn judge(name: &Address, mut addrs: Vec<SocketAddr>, own: SocketAddr) -> Self {
+    fn judge(
+        name: &Address,
+        mut addrs: Vec<SocketAddr>,
+        own: SocketAddr,
+        spares: &[SocketAddr],
+    ) -> Self {
         let is_own = |addr: &SocketAddr| {
             let is_alias = addr.ip().is_loopback() && !own.ip().is_loopback();
-            *addr == own || (is_alias && addr.port() == own.port())
+            *addr == own || spares.contains(addr) || (is_alias && addr.port() == own.port())
         };
         let is_this_node = addrs.iter().any(is_own);
         addrs.retain(|addr| !is_own(addr));
@@ -106,7 +129,13 @@ fn find_obstacle(peers: &[Peer], answering: &[SocketAddr]) -> Option<String> {
         let has_address = peer.is_this_node || !peer.others.is_empty();
         !has_address || peer.others.iter().any(|addr| !answering.contains(addr))
     };
-    let missing = Vec::from_iter(peers.iter().filter(is_missing).map(|peer| &*peer.name));
+    let describe = |peer: &Peer| match peer.others.iter().find(|addr| !answering.contains(addr)) {
+        Some(silent) if peer.is_this_node || peer.others.len() > 1 => {
+            format!("{} at {silent}", peer.name)
+        }
+        _ => peer.name.clone(),
+    };
+    let missing = Vec::from_iter(peers.iter().filter(is_missing).map(describe));
     let first = peers.first()?;
     if !missing.is_empty() {
         let (missing, first) = (missing.join(", "), &first.name);
@@ -170,7 +199,7 @@ mod tests {
     use super::*;
 
     /// Each part of `names` has the last numbers of one name's addresses. This node is number 1,
-    /// and 0 stands for loopback.
+    /// 9 is a spare address of its machine, and 0 stands for loopback.
     fn find(names: &[&[u8]], answering: &[u8]) -> Option<String> {
         let locate = |n: &u8| match n {
             0 => SocketAddr::from(([127, 0, 1, 1], 7480)),
@@ -178,15 +207,20 @@ mod tests {
         };
         let judge = |(index, addrs): (usize, &&[u8])| {
             let name = format!("store-{}:7480", index + 1).parse().unwrap();
-            Peer::judge(&name, addrs.iter().map(locate).collect(), locate(&1))
+            Peer::judge(
+                &name,
+                addrs.iter().map(locate).collect(),
+                locate(&1),
+                &[locate(&9)],
+            )
         };
         let peers = Vec::from_iter(names.iter().enumerate().map(judge));
         find_obstacle(&peers, &Vec::from_iter(answering.iter().map(locate)))
     }
 
     #[test]
-    fn first_peer_founds_also_if_it_knows_itself_as_loopback() {
-        for own in [&[1][..], &[0], &[0, 1]] {
+    fn first_peer_founds_whichever_own_addresses_its_name_has() {
+        for own in [&[1][..], &[0], &[0, 1], &[9, 1]] {
             assert_eq!(find(&[own, &[2], &[3]], &[2, 3]), None);
             assert!(find(&[&[2], own, &[3]], &[2, 3]).is_some());
         }
@@ -200,6 +234,8 @@ mod tests {
             "{silent}"
         );
         assert_eq!(find(&[&[1], &[2], &[]], &[2]), Some(silent));
+        let half = find(&[&[1], &[2, 4], &[3]], &[2, 3]).unwrap();
+        assert!(half.contains("store-2:7480 at 10.0.0.4:7480;"), "{half}");
         assert!(find(&[&[1], &[2], &[2]], &[2]).is_some());
         assert!(find(&[&[1, 2], &[2], &[3]], &[2, 3]).is_some());
     }

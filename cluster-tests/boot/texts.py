@@ -1,7 +1,6 @@
 """Reads the texts for cloud-init from the manual."""
 
 import re
-import textwrap
 from pathlib import Path
 
 CHECKOUT = Path(__file__).resolve().parents[2]
@@ -23,5 +22,5 @@ def fill_text(text: str, values: dict[str, str], spot_settings: list[str]) -> st
 
 
 def extract_script(text: str) -> str:
-    """Returns the start-up script for a machine without cloud-init."""
-    return textwrap.dedent(text.split("  - |\n")[1])
+    """Returns the start-up script for a machine without cloud-init, as a reader would copy it."""
+    return text.split("  - |\n")[1]

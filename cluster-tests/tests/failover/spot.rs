@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 use tidepool_cluster_tests::cloud::{CLOUDS, CloudImitation};
-use tidepool_cluster_tests::output::{EXIT_FAILED, id_of, stdout_of};
+use tidepool_cluster_tests::output::{EXIT_FAILED, EXIT_UNAVAILABLE, id_of, stdout_of};
 use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, wait_until};
 
 use super::host_of;
@@ -161,6 +161,32 @@ fn work_waits_for_the_first_host_and_a_notice_saves_what_no_host_takes() {
     assert!(!result.to_string().contains("second_run"), "{result}");
     imitation.set_notice(false);
     fleet.host_mut(1).start();
+}
+
+#[test]
+fn wake_and_restore_in_an_empty_fleet_lack_room_until_a_host_comes() {
+    let fleet = Fleet::new(1);
+    let host = fleet.host(0);
+    for (name, verb) in [("asleep", "sleep"), ("stopped", "stop")] {
+        host.create(name);
+        host.cli(["sandbox", verb, name]).json();
+    }
+    host.cli(["host", "drain", "host-0"]).json();
+    let requests = [
+        "exec asleep -- true",
+        "sandbox pause asleep",
+        "restore stopped",
+        "rollback stopped --to @1",
+    ];
+    for request in requests {
+        let refused = host.cli(request.split(' '));
+        assert_eq!(refused.code, EXIT_UNAVAILABLE, "{request}: {refused:?}");
+        assert!(refused.stdout.contains("no_room"), "{request}: {refused:?}");
+    }
+    host.cli(["host", "drain", "host-0", "--undo"]).json();
+    for request in requests {
+        host.cli(request.split(' ')).json();
+    }
 }
 
 #[test]

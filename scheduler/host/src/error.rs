@@ -121,6 +121,16 @@ impl HostError {
         }
     }
 
+    /// Turns the refusal of a draining host into a lack of room, which a new host ends. Use it if
+    /// the request has left the choice of its host to the cluster.
+    pub(crate) fn blame_fleet(self) -> Self {
+        if self.refusal != Some(RefusalReason::HostClosed) {
+            return self;
+        }
+        let text = format!("no host takes the sandbox now: {}", self.message);
+        Self::unavailable(ErrorReason::NoRoom, text)
+    }
+
     /// Ends the message with a way out.
     pub(crate) fn advise(mut self, advice: &str) -> Self {
         self.cause

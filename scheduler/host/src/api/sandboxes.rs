@@ -619,7 +619,7 @@ impl RestoreOutcome {
         {
             return ask_chosen(host, &target, call, &[(ACTOR, &actor.name)], report).await;
         }
-        let restored = self.restored?;
+        let restored = self.restored.map_err(HostError::blame_fleet)?;
         host.events
             .record(actor.restored(self.event, &restored))
             .await;

@@ -209,12 +209,9 @@ impl<'a> Search<'a> {
 
     /// Takes the error of the last try. Returns it unless another try shall follow.
     pub(crate) async fn note_failure(&mut self, error: HostError, report: &Reporter) -> Result<()> {
-        let is_closed = error.refusal == Some(RefusalReason::HostClosed);
-        let error = if is_closed && matches!(self.way, Way::Advised(_)) {
-            let text = format!("no host takes the sandbox now: {}", error.message);
-            HostError::unavailable(ErrorReason::NoRoom, text)
-        } else {
-            error
+        let error = match self.way {
+            Way::Advised(_) => error.blame_fleet(),
+            _ => error,
         };
         let (reason, elapsed) = (error.reason, self.began.elapsed());
         let lacks_room = reason == Some(ErrorReason::NoRoom);

@@ -157,7 +157,7 @@ async fn wake_sandbox(host: Arc<Host>, sandbox: Arc<Sandbox>) -> Result<()> {
     if error.kind != ErrorKind::Denied && hand_over(&host, &sandbox, demand).await? {
         return Err(HostError::unavailable(ErrorReason::Starting, error.message));
     }
-    Err(error)
+    Err(error.blame_fleet())
 }
 
 /// Returns `None` on a host that is alone, and if the restore will fail anyway.

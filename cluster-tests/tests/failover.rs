@@ -3,6 +3,7 @@
 mod clones;
 mod departures;
 pub(crate) mod leases;
+mod lent_paths;
 mod links;
 mod names;
 mod old_records;

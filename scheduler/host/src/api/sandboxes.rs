@@ -38,6 +38,7 @@ use crate::host::sandbox_ref::SandboxRef;
 use crate::host::{Host, listing};
 use crate::membership::peers::FORWARDED;
 use crate::operations::egress::add_waiting_writes;
+use crate::operations::lenders::{needs_lender, restore_at_lender};
 use crate::operations::masks::{
     HANDLE_WAIT, SHORT_WAIT, complete_mask, is_masked_at_end, omit_unproven_mask,
 };
@@ -550,12 +551,10 @@ async fn restore_sandbox(
         } else {
             (Restore::new(&host, &sandbox, report.clone()).run(request.clone())).await
         };
-        let pass_on =
-            may_pass_on.then(|| calls::restore_sandbox(&sandbox.id.to_string(), &request));
         let outcome = RestoreOutcome {
             restored,
             event: "sandbox.restored",
-            pass_on,
+            pass_on: may_pass_on.then_some(calls::restore_sandbox),
         };
         outcome
             .finish(&host, &sandbox, &request, (&actor, &report))
@@ -585,11 +584,10 @@ async fn roll_back(
         }
         let restore = Restore::new(&host, &sandbox, report.clone());
         let restored = restore.roll_back(request.clone()).await;
-        let pass_on = may_pass_on.then(|| calls::roll_back(&sandbox.id.to_string(), &request));
         let outcome = RestoreOutcome {
             restored,
             event: "sandbox.rolled_back",
-            pass_on,
+            pass_on: may_pass_on.then_some(calls::roll_back),
         };
         outcome
             .finish(&host, &sandbox, &request, (&actor, &report))
@@ -597,16 +595,18 @@ async fn roll_back(
     })
 }
 
+type BuildRestore = fn(&str, &RestoreRequest) -> Call<RestoreInfo>;
+
 /// The result of a restore or a rollback on this host.
 struct RestoreOutcome {
     restored: Result<RestoreInfo>,
     event: &'static str,
-    /// The same request for another host, unless another host has sent it here.
-    pass_on: Option<Call<RestoreInfo>>,
+    /// Builds the same request for another host, unless another host has sent it here.
+    pass_on: Option<BuildRestore>,
 }
 
 impl RestoreOutcome {
-    /// Logs a success, or passes the request on if this host is full or closed.
+    /// Logs a success, or passes the request on if this host is full, closed or no lender.
     async fn finish(
         self,
         host: &Host,
@@ -614,10 +614,17 @@ impl RestoreOutcome {
         request: &RestoreRequest,
         (actor, report): (&Actor, &Reporter),
     ) -> Result<RestoreInfo> {
-        if let (Err(e), Some(call)) = (&self.restored, self.pass_on)
-            && let Some(target) = find_other_host(host, sandbox, request, e).await
-        {
-            return ask_chosen(host, &target, call, &[(ACTOR, &actor.name)], report).await;
+        if let (Err(e), Some(build)) = (&self.restored, self.pass_on) {
+            let call = || build(&sandbox.id.to_string(), request);
+            let headers = [(ACTOR, actor.name.as_str())];
+            if let Some(target) = find_other_host(host, sandbox, request, e).await {
+                return ask_chosen(host, &target, call(), &headers, report).await;
+            }
+            if needs_lender(host, sandbox, e)
+                && let Some(done) = restore_at_lender(host, sandbox, call, &headers, report).await?
+            {
+                return Ok(done);
+            }
         }
         let restored = self.restored.map_err(HostError::blame_fleet)?;
         host.events

@@ -301,7 +301,7 @@ impl Launcher {
     }
 
     /// Every host can write the record of a sandbox, so the check of a request is not enough.
-    fn check_mounts(&self, sandbox: &Sandbox) -> Result<()> {
+    pub(crate) fn check_mounts(&self, sandbox: &Sandbox) -> Result<()> {
         let mut mounts = sandbox.record.spec.mounts.iter();
         mounts.try_for_each(|mount| check_lent(&self.context.config, &mount.source))
     }

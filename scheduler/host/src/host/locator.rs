@@ -43,8 +43,8 @@ impl Location {
             Self::Stranded(why) => (
                 ErrorReason::Stranded,
                 format!(
-                    "{which} runs nowhere: {why}; `tidepool rollback {which}` takes it back to an \
-                     older checkpoint"
+                    "{which} runs nowhere: {why}; if its checkpoint is the cause, `tidepool \
+                     rollback {which}` takes it back to an older one"
                 ),
             ),
         };

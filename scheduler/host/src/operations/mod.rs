@@ -23,6 +23,7 @@ pub(crate) mod healing;
 pub(crate) mod history;
 mod image_settings;
 pub(crate) mod isolation;
+pub(crate) mod lenders;
 pub(crate) mod lifecycle;
 pub(crate) mod lifetimes;
 mod lineage;

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use rand::seq::IteratorRandom;
 use tidepool_basics::tasks;
+use tidepool_host_client::calls;
 use tidepool_proto::api::RestoreRequest;
 use tidepool_proto::hosts::Host as HostRecord;
 use tidepool_proto::placement::Demand;
@@ -16,6 +17,7 @@ use crate::events::NewEvent;
 use crate::host::Host;
 use crate::operations::call_gaps::{CallGap, GapSearch};
 use crate::operations::give_up::{Processes, cut_calls, keep_instance, save_in_gap};
+use crate::operations::lenders::{needs_lender, restore_at_lender};
 use crate::operations::quotas::QuotaShare;
 use crate::operations::restore::Restore;
 use crate::progress::Reporter;
@@ -154,10 +156,25 @@ async fn wake_sandbox(host: Arc<Host>, sandbox: Arc<Sandbox>) -> Result<()> {
         }
         Err(e) => e.context(format!("waking {name}")),
     };
-    if error.kind != ErrorKind::Denied && hand_over(&host, &sandbox, demand).await? {
+    let is_handed_over = if needs_lender(&host, &sandbox, &error) {
+        wake_at_lender(&host, &sandbox).await?
+    } else {
+        error.kind != ErrorKind::Denied && hand_over(&host, &sandbox, demand).await?
+    };
+    if is_handed_over {
         return Err(HostError::unavailable(ErrorReason::Starting, error.message));
     }
     Err(error.blame_fleet())
+}
+
+/// Returns whether a host that lends the sandbox's mounts has it by now.
+async fn wake_at_lender(host: &Host, sandbox: &Sandbox) -> Result<bool> {
+    let restore = || calls::restore_sandbox(&sandbox.id.to_string(), &RestoreRequest::default());
+    match restore_at_lender(host, sandbox, restore, &[], &Reporter::silent()).await {
+        // Another request was faster.
+        Err(_) if host.claims.is_wanted(sandbox.id).await? => Ok(true),
+        restored => Ok(restored?.is_some()),
+    }
 }
 
 /// Returns `None` on a host that is alone, and if the restore will fail anyway.

@@ -265,8 +265,8 @@ fn describe_stranded(assignment: &Assignment, hosts: &[Host]) -> Option<Conditio
         ("no active host fits it", remedy)
     } else {
         let remedy = format!(
-            "`tidepool sandbox show {id}` tells why, and `tidepool rollback {id}` takes it back to \
-             an older checkpoint"
+            "`tidepool sandbox show {id}` tells why; if its checkpoint is the cause, `tidepool \
+             rollback {id}` takes it back to an older one"
         );
         ("no host can restore it", remedy)
     };

@@ -52,6 +52,8 @@ impl Restore<'_> {
         if self.is_unattended() {
             QuotaShare::of(host, sandbox).insist().await;
         } else {
+            // Before the claim: the cluster would keep trying to start a claimed sandbox.
+            host.launcher.check_mounts(sandbox)?;
             QuotaShare::of(host, sandbox).reserve().await?;
         }
         // A cluster starts a claimed sandbox from its newest checkpoint even if this staging fails,

@@ -164,6 +164,26 @@ fn work_waits_for_the_first_host_and_a_notice_saves_what_no_host_takes() {
 }
 
 #[test]
+fn restart_is_approved_only_after_the_last_sandbox_has_left() {
+    let (mut fleet, token) = prepare_empty_fleet("600");
+    let imitation = CloudImitation::start(&fleet.open_host_network(1));
+    configure(fleet.host_mut(1), "azure", &token, &imitation);
+    fleet.host_mut(1).start();
+    let (lasting, spot) = (fleet.host(0), fleet.host(1));
+    lasting.create("a");
+    imitation.schedule_restart();
+    spot.wait_for_condition("drain_blocked");
+    let asked = imitation.count_requests();
+    wait_until("the host has looked at its notice again", || {
+        imitation.count_requests() > asked + 1
+    });
+    assert!(!imitation.is_approved());
+    lasting.cli(["host", "drain", "host-0", "--undo"]).json();
+    wait_until("the restart is approved", || imitation.is_approved());
+    assert_eq!(host_of(lasting, "a"), 0);
+}
+
+#[test]
 fn wake_and_restore_in_an_empty_fleet_lack_room_until_a_host_comes() {
     let fleet = Fleet::new(1);
     let host = fleet.host(0);

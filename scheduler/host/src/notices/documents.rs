@@ -36,6 +36,7 @@ struct ScheduledEvents {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ScheduledEvent {
+    event_id: Option<String>,
     event_type: String,
     resources: Vec<String>,
     /// Empty once the event has started.
@@ -104,6 +105,20 @@ pub(super) fn read_azure_events(
     Ok(events.iter().filter_map(find_time).min())
 }
 
+/// Lists the ids of the events that the machine `name` may let begin early. An approval counts for
+/// all machines of an event, and an early eviction would help nobody.
+pub(super) fn list_approvable_events(document: &str, name: &str) -> Result<Vec<String>> {
+    let parsed = serde_json::from_str(document);
+    let ScheduledEvents { events } = parsed.map_err(|_| describe_unreadable(document))?;
+    let is_approvable = |event: &ScheduledEvent| {
+        matches!(&*event.event_type, "Terminate" | "Redeploy" | "Reboot")
+            && matches!(&event.resources[..], [only] if only.eq_ignore_ascii_case(name))
+            && (event.not_before.as_ref()).is_some_and(|time| !time.is_empty())
+    };
+    let approvable = events.into_iter().filter(is_approvable);
+    Ok(approvable.filter_map(|event| event.event_id).collect())
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -140,6 +155,26 @@ mod tests {
         assert_eq!(read_gcp_flag("TRUE\n").unwrap(), Some(GCP_TIME));
         assert_eq!(read_gcp_flag("FALSE").unwrap(), None);
         assert!(read_gcp_flag("").is_err());
+    }
+
+    #[test]
+    fn only_a_waiting_restart_or_deletion_of_this_machine_alone_is_approvable() {
+        let is_approvable = |kind: &str, machines: &[&str], time: &str| {
+            let event = json!({
+                "EventId": "e", "EventType": kind, "Resources": machines, "NotBefore": time,
+            });
+            let document = json!({"Events": [event]}).to_string();
+            list_approvable_events(&document, "pool_1").unwrap() == ["e"]
+        };
+        let later = "Mon, 01 Mar 2027 12:04:00 GMT";
+        for kind in ["Reboot", "Redeploy", "Terminate"] {
+            assert!(is_approvable(kind, &["Pool_1"], later));
+            assert!(!is_approvable(kind, &["pool_1", "pool_2"], later));
+            assert!(!is_approvable(kind, &["pool_2"], later));
+            assert!(!is_approvable(kind, &["pool_1"], ""));
+        }
+        assert!(!is_approvable("Preempt", &["pool_1"], later));
+        assert!(!is_approvable("Freeze", &["pool_1"], later));
     }
 
     #[test]

@@ -4,9 +4,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use reqwest::{Method, RequestBuilder, StatusCode};
+use serde_json::json;
 use tidepool_outbound::Outbound;
 
-use super::documents::{read_aws_action, read_aws_target, read_azure_events, read_gcp_flag};
+use super::documents::{
+    list_approvable_events, read_aws_action, read_aws_target, read_azure_events, read_gcp_flag,
+};
 use crate::config::SpotCloud;
 use crate::error::{HostError, Result, chain};
 
@@ -22,6 +25,10 @@ pub(super) struct MetadataService {
     client: reqwest::Client,
     /// The name of this machine in Azure's events, once these have answered.
     azure_name: Option<String>,
+    /// The ids of Azure's present events that this machine may approve.
+    approvable: Vec<String>,
+    /// Azure may list an approved event for some time more.
+    approved: Vec<String>,
 }
 
 impl MetadataService {
@@ -33,6 +40,8 @@ impl MetadataService {
             addr,
             client: client.map_err(HostError::caused_by)?,
             azure_name: None,
+            approvable: Vec::new(),
+            approved: Vec::new(),
         })
     }
 
@@ -76,7 +85,26 @@ impl MetadataService {
         };
         let events = self.require(prepare(AZURE_EVENTS).timeout(time)).await?;
         let name = self.azure_name.insert(name);
+        self.approvable = list_approvable_events(&events, name.trim())?;
         read_azure_events(&events, name.trim(), SystemTime::now())
+    }
+
+    /// Tells the cloud that it need not wait for the end of its notice. Only Azure has a way.
+    pub(super) async fn approve_notice(&mut self) -> Result<()> {
+        for id in &self.approvable {
+            if self.approved.contains(id) {
+                continue;
+            }
+            let request = self.prepare(Method::POST, AZURE_EVENTS);
+            let request = request.header("Metadata", "true");
+            let request = request.header("Content-Type", "application/json");
+            let body = json!({"StartRequests": [{"EventId": id}]}).to_string();
+            let approved = self.require(request.body(body)).await;
+            approved.map_err(|e| e.context(format!("approving the event {id}")))?;
+            tracing::info!(event = id, "approved a scheduled event of the cloud");
+            self.approved.push(id.clone());
+        }
+        Ok(())
     }
 
     fn prepare(&self, method: Method, path: &str) -> RequestBuilder {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tidepool_basics::tasks;
 use tidepool_proto::certificates::Validity;
-use tidepool_proto::hosts::HostState;
+use tidepool_proto::hosts::{Assignment, HostState};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::metadata::MetadataService;
@@ -143,10 +143,23 @@ impl NoticeWatch {
         }
         if evacuation.is_some() {
             self.keep_draining(cause).await?;
+            if notice.is_ok() && self.is_evacuated()? {
+                service.approve_notice().await?;
+            }
         } else if notice.is_ok() && self.marker.exists() {
             self.end_drain("its cloud has no notice any more").await?;
         }
         notice.map(drop)
+    }
+
+    /// Returns whether this host has no sandbox, and can get none.
+    fn is_evacuated(&self) -> Result<bool> {
+        let membership = self.host.require_membership()?;
+        let is_wanted = |_, assignment: &Assignment| assignment.wanted.then_some(());
+        Ok(membership.has_lease()
+            && membership.moves.is_draining()
+            && membership.select_assignments(is_wanted).is_empty()
+            && self.host.sandboxes.list_living().is_empty())
     }
 
     fn evacuate(&self, time: Duration) -> AbortOnDropHandle<()> {

@@ -218,6 +218,65 @@ fn full_disk_masks_only_below_the_limit_of_the_sandbox() {
     );
 }
 
+/// Defines `refuse`, which demands `ENOSPC` of a call, and `fill`, which takes nearly all free
+/// blocks without a failed call.
+const FULL_DISK_PRELUDE: &str = "import errno, mmap, os
+def refuse(call):
+    try: call()
+    except OSError as error: assert error.errno == errno.ENOSPC, error
+    else: raise AssertionError('the call has succeeded')
+def write(path, size):
+    with open(path, 'wb') as file: file.write(bytes(size))
+def create(path, flags=0): return os.open(path, os.O_WRONLY | os.O_CREAT | flags)
+def fill():
+    fd = create('/filler')
+    while (free := os.statvfs('/').f_bavail) > 8:
+        os.posix_fallocate(fd, os.fstat(fd).st_size, free // 2 * 4096)
+    os.close(fd)
+";
+
+fn run_with_prelude(host: &TestHost, sandbox: &str, program: &str) {
+    let script = format!("python3 - <<'END'\n{FULL_DISK_PRELUDE}{program}\nEND");
+    host.exec(sandbox, &script);
+}
+
+#[test]
+fn only_a_lack_of_blocks_masks_a_disk_with_less_room_than_its_limit() {
+    let host = TestHost::with_disk(2048);
+    run(&host, "sandbox create a small --disk 20GiB");
+    let own_faults = "write('/data', 1 << 20)
+refuse(lambda: write('/dev/full', 1))
+shm = os.statvfs('/dev/shm')
+refuse(lambda: write('/dev/shm/data', (shm.f_blocks + 1) * shm.f_frsize))
+os.remove('/dev/shm/data')
+refuse(lambda: [os.setxattr('/data', f'user.{n}', bytes(3000)) for n in range(99)])
+os.remove('/data')";
+    run_with_prelude(&host, "a", own_faults);
+    run(&host, "fork a fork");
+    host.kill_and_restore("a");
+    for name in ["a", "fork"] {
+        run_with_prelude(&host, name, own_faults);
+        assert_eq!(read_mask_without_freezes(&host, name), [""; 0]);
+    }
+
+    // Each takes its blocks in another way, and repeats, since the host may hand out more room.
+    for call in [
+        "write(f'/{name}.new', 1)",
+        "os.mkdir(f'/{name}.new')",
+        "os.posix_fallocate(create(f'/{name}.new'), 0, 4096)",
+        "os.write(create(f'/{name}.new', os.O_DIRECT), mmap.mmap(-1, 4096))",
+        "os.chown(f'/usr/bin/{name}', 1, 1, follow_symlinks=False)",
+    ] {
+        let calls = format!("[{call} for name in os.listdir('/usr/bin')]");
+        let program = format!("fill()\nrefuse(lambda: {calls})\nos.remove('/filler')");
+        run_with_prelude(&host, "fork", &program);
+        let mask = read_mask_without_freezes(&host, "fork");
+        assert_eq!(mask, ["host_shortage"], "{call}");
+        run(&host, "rollback fork --to @1");
+        assert_eq!(read_mask_without_freezes(&host, "fork"), [""; 0]);
+    }
+}
+
 #[test]
 fn wait_for_cpus_masks_only_if_others_cause_it() {
     let host = TestHost::with_options(["--mask-cpu-wait=75".into()]);

@@ -258,24 +258,6 @@ int tp_signal(struct bpf_raw_tracepoint_args *ctx)
 	return 0;
 }
 
-// ---- full disks ---------------------------------------------------------------------------------
-//
-// Attached only while a disk has less room than its limit, since it runs at every system call.
-
-#define NO_SPACE 28 // ENOSPC
-
-SEC("raw_tracepoint/sys_exit")
-int tp_no_space(struct bpf_raw_tracepoint_args *ctx)
-{
-	struct sandbox *sandbox;
-	u32 level;
-
-	if ((s64)ctx->args[1] != -NO_SPACE)
-		return 0;
-	sandbox = sandbox_of(bpf_get_current_task_btf(), &level);
-	if (sandbox)
-		sandbox->no_space = 1;
-	return 0;
-}
+#include "full_disks.h"
 
 char LICENSE[] SEC("license") = "Dual MIT/GPL";

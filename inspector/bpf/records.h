@@ -18,7 +18,7 @@ struct sandbox {
 	u64 interval; // number of the current interval, which the next reading ends; never 0
 	u64 allow; // limit of `logged` until the loader drains LOG
 	u64 full;  // the interval that ran out of room: nothing more is logged in it
-	u64 no_space; // 1 if a call has failed with ENOSPC; the programs set it, the loader takes it
+	u64 no_space; // 1 if a call has found no free block; the programs set it, the loader takes it
 	u64 pad1[2];
 
 	u64 logged;      // entries put into LOG

@@ -249,8 +249,8 @@ impl Inspector {
         DiskWatch::begin(&self.registry, dev)
     }
 
-    /// Begins or ends the watch for system calls that fail with `ENOSPC`. The watch slows every
-    /// system call of the machine a little.
+    /// Begins or ends the watch for system calls that fail because an ext4 has no free block. The
+    /// watch slows every system call of the machine a little.
     ///
     /// # Errors
     /// The probe set is `walk`, or a call into the kernel failed.

@@ -10,7 +10,7 @@ use super::kernel_types::KernelTypes;
 use super::options::InspectorOptions;
 use super::probe_set::ProbeSet;
 use super::probes::{
-    LoadedProbes, MEMBER_ITERATOR, NO_SPACE_HOOK, PROCESS_HOOKS, TASK_ITERATOR, WATCH_HOOKS,
+    LoadedProbes, MEMBER_ITERATOR, NO_SPACE_HOOKS, PROCESS_HOOKS, TASK_ITERATOR, WATCH_HOOKS,
     get_program,
 };
 use super::programs::{Hook, ProbeObject, TargetKind, objects_of};
@@ -178,7 +178,7 @@ fn load_hook(ebpf: &mut Ebpf, hook: Hook, btf: &Btf) -> Result<(), ProgramError>
 }
 
 fn load_watch_hooks(ebpf: &mut Ebpf) -> Result<(), InspectorError> {
-    for hook in WATCH_HOOKS.into_iter().chain([NO_SPACE_HOOK]) {
+    for hook in WATCH_HOOKS.into_iter().chain(NO_SPACE_HOOKS) {
         let program: &mut RawTracePoint = get_program(ebpf, hook.program)?;
         program
             .load()

@@ -37,8 +37,15 @@ pub(super) const WATCH_HOOKS: [Hook; 2] = [
     Hook::new("tp_sys_enter", "sys_enter"),
     Hook::new("tp_signal", "signal_deliver"),
 ];
-/// Attached only while a disk has less room than its limit.
-pub(super) const NO_SPACE_HOOK: Hook = Hook::new("tp_no_space", "sys_exit");
+/// Attached only while a disk has less room than its limit. Grants come first, so that no request
+/// is seen without its grant.
+pub(super) const NO_SPACE_HOOKS: [Hook; 5] = [
+    Hook::new("tp_write_end", "ext4_da_write_end"),
+    Hook::new("tp_blocks_given", "ext4_allocate_blocks"),
+    Hook::new("tp_no_space", "sys_exit"),
+    Hook::new("tp_write_begin", "ext4_da_write_begin"),
+    Hook::new("tp_blocks_asked", "ext4_request_blocks"),
+];
 /// Reads the tasks of a sandbox among all tasks of the host.
 pub(super) const TASK_ITERATOR: &str = "iter_tasks";
 /// Reads the tasks of a sandbox alone.
@@ -56,7 +63,7 @@ pub(crate) struct LoadedProbes {
     hooks: Vec<Hook>,
     /// Dropping a link detaches its hook. Empty while no sandbox is registered.
     links: Vec<Box<dyn Any + Send>>,
-    no_space_link: Option<Box<dyn Any + Send>>,
+    no_space_links: Vec<Box<dyn Any + Send>>,
     pub(crate) sandboxes: SandboxTable,
     pub(crate) host_writes: HostWrites,
     pub(crate) disks: DiskLog,
@@ -117,7 +124,7 @@ impl LoadedProbes {
                 take_map(&mut ebpf, "CALLS")?,
             ),
             links: Vec::new(),
-            no_space_link: None,
+            no_space_links: Vec::new(),
             members,
             hooks,
             object,
@@ -147,14 +154,14 @@ impl LoadedProbes {
         self.links.clear();
     }
 
-    /// Attaches or detaches the hook that sees calls fail for lack of space.
+    /// Attaches or detaches the hooks that see calls fail on a full disk.
     pub(crate) fn watch_lack_of_space(&mut self, is_wanted: bool) -> Result<(), InspectorError> {
         if !is_wanted {
-            self.no_space_link = None;
-        } else if self.no_space_link.is_none() {
-            let link = attach_hook(&mut self.ebpf, NO_SPACE_HOOK);
-            let link = link.map_err(|e| InspectorError::kernel("cannot watch system calls", e))?;
-            self.no_space_link = Some(link);
+            self.no_space_links.drain(..).rev().for_each(drop);
+        } else if self.no_space_links.is_empty() {
+            let links = NO_SPACE_HOOKS.map(|hook| attach_hook(&mut self.ebpf, hook));
+            self.no_space_links = (links.into_iter().collect::<Result<_, _>>())
+                .map_err(|e| InspectorError::kernel("cannot watch full disks", e))?;
         }
         Ok(())
     }

@@ -163,14 +163,13 @@ fn failover_masks_only_if_it_cuts_a_connection_or_changes_needed_start_times() {
         kept.lock().unwrap().push(stream);
     });
     let connect = format!("exec 3</dev/tcp/{}/5000; read -u 3", ip(100));
+    let psutil = "cp /bin/sleep /_psutil_linux.so; ln -s _psutil_linux.so /aider; sleep() {";
     let host = fleet.host(0);
     for (name, script) in [
         ("open", connect.clone()),
         ("closed", format!("{connect}; exec 3<&-")),
-        (
-            "timed",
-            "cp /bin/sleep /_psutil_linux.so; sleep() { /_psutil_linux.so $1; }".into(),
-        ),
+        ("timed", format!("{psutil} /_psutil_linux.so $1; }}")),
+        ("aider", format!("{psutil} /aider $1; }}")),
     ] {
         let options = "--host host-2 --network --private-networks";
         run(host, &format!("sandbox create {name} small {options}"));
@@ -187,6 +186,7 @@ fn failover_masks_only_if_it_cuts_a_connection_or_changes_needed_start_times() {
     assert_eq!(read("open"), ["connection_cut"]);
     assert_eq!(read("closed"), [""; 0]);
     assert_eq!(read("timed"), ["start_times_changed"]);
+    assert_eq!(read("aider"), [""; 0]);
 }
 
 #[test]

@@ -10,6 +10,7 @@ from inspect_ai.dataset import Sample
 from inspect_ai.model import ModelOutput, ModelUsage, get_model
 from inspect_ai.scorer import includes
 from inspect_ai.solver import solver
+from inspect_ai.tool import bash_session
 from inspect_ai.util import LimitExceededError, SandboxEnvironmentSpec, sandbox, time_limit
 from inspect_ai.util._restic import resolver
 from inspect_task import keep_number
@@ -151,6 +152,30 @@ def test_masked_samples_are_retried_or_left_out_of_the_mean(
     errors = {sample.id: sample.error.message for sample in log.samples if sample.error}
     assert sorted(errors) == dropped and all(REASON in text for text in errors.values())
     assert list_samples(client) == []
+
+
+def test_server_of_bash_session_depends_on_start_times_only_while_it_has_a_job(tmp_path):
+    warnings = []
+
+    async def note_warning():
+        async with await sandbox().as_type(TidepoolEnvironment).sandbox.fork() as fork:
+            assert fork.last_restore.processes_restored and not fork.masked
+            warnings.append(fork.last_restore.sandbox.programs_at_risk or "")
+
+    async def solve(state, _):
+        await bash_session()(action="type_submit", input="sleep infinity &")
+        await note_warning()
+        job = await sandbox().exec_remote(["sleep", "infinity"])
+        await note_warning()
+        await job.kill()
+        return state
+
+    spec = SandboxEnvironmentSpec("tidepool", TidepoolConfig(image=IMAGE))
+    steps = solver(name="solve")(lambda: solve)()
+    task = inspect_ai.Task([Sample("nothing")], solver=steps, sandbox=spec)
+    [log] = inspect_ai.eval(task, model="mockllm/model", log_dir=str(tmp_path))
+    assert log.status == "success", log.error
+    assert ["start times" in warning for warning in warnings] == [False, True]
 
 
 def test_variable_for_untouched_servers_takes_the_usual_words_and_refuses_others(monkeypatch):

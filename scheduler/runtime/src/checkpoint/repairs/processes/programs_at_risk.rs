@@ -5,7 +5,9 @@
 
 use crate::checkpoint::frozen::sandbox::{FrozenSandbox, INIT_PID};
 use crate::files::read_json;
-use crate::processes::{find_field, find_living_thread, read_cpu_time, read_lossy, read_process};
+use crate::processes::{
+    Process, find_field, find_living_thread, read_cpu_time, read_lossy, read_process,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -61,6 +63,27 @@ impl Risk {
     }
 }
 
+/// The children of one process. A later case wins over an earlier one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Children {
+    #[default]
+    None,
+    /// Each reads from a terminal.
+    OnTerminals,
+    Other,
+}
+
+impl Children {
+    fn of(child: i32) -> Self {
+        let input = fs::read_link(format!("/proc/{child}/fd/0"));
+        if input.is_ok_and(|path| path.starts_with("/dev/pts")) {
+            Self::OnTerminals
+        } else {
+            Self::Other
+        }
+    }
+}
+
 /// Notes the processes whose CPU clocks a restore would set back notably.
 pub(crate) fn save_cpu_users(sandbox: &FrozenSandbox, images: &Path) -> io::Result<()> {
     let programs = sandbox.pids.iter().filter(|(pid, _)| **pid != INIT_PID);
@@ -75,11 +98,18 @@ pub(crate) fn save_cpu_users(sandbox: &FrozenSandbox, images: &Path) -> io::Resu
 /// Examines restored, frozen processes, and leaves the warnings in `bundle`.
 pub(crate) fn note_risks(host_pids: &[i32], images: &Path, bundle: &Path) -> io::Result<()> {
     let busy: BTreeSet<i32> = read_json(&images.join(FILE), MAX_FILE_BYTES).unwrap_or_default();
-    let parents = BTreeSet::from_iter(host_pids.iter().filter_map(|pid| read_parent(*pid)));
+    let mut children = BTreeMap::<i32, Children>::new();
+    for pid in host_pids {
+        if let Some(parent) = read_parent(*pid) {
+            let known = children.entry(parent).or_default();
+            *known = Children::of(*pid).max(*known);
+        }
+    }
     let mut found = BTreeMap::<Risk, Vec<String>>::new();
     for process in host_pids.iter().filter_map(|pid| read_process(*pid)) {
         let maps = read_lossy(format!("/proc/{}/maps", find_living_thread(process.pid)));
-        let mut risks = judge_mappings(&maps.unwrap_or_default(), parents.contains(&process.pid));
+        let children = children.get(&process.pid).copied().unwrap_or_default();
+        let mut risks = judge_process(&process, &maps.unwrap_or_default(), children);
         risks.extend(
             busy.contains(&process.inside_pid)
                 .then_some(Risk::CpuClocks),
@@ -107,16 +137,31 @@ fn read_parent(pid: i32) -> Option<i32> {
     find_field(&status, "PPid:")?.parse().ok()
 }
 
-/// Finds the risks of a process by the text of its `/proc/PID/maps`.
-fn judge_mappings(maps: &str, has_children: bool) -> Vec<Risk> {
+/// Finds the risks of a process. `maps` is the text of its `/proc/PID/maps`.
+fn judge_process(process: &Process, maps: &str, children: Children) -> Vec<Risk> {
     let mut risks = Vec::new();
     if GENERATORS.iter().any(|name| maps.contains(name)) {
         risks.push(Risk::RandomNumbers);
     }
-    if maps.contains("/_psutil_linux.") || has_children && maps.contains("/libjvm.so") {
+    if maps.contains("/_psutil_linux.") && !is_psutil_harmless(process, children)
+        || maps.contains("/libjvm.so") && children != Children::None
+    {
         risks.push(Risk::StartTimes);
     }
     risks
+}
+
+/// Knows the programs that load psutil, and keep no process of it that could change a result.
+fn is_psutil_harmless(process: &Process, children: Children) -> bool {
+    let words = Vec::from_iter(process.cmdline.iter().map(String::as_str));
+    match words[..] {
+        // Inspect's server keeps one for each job of `exec_remote`, but none for a `bash_session`.
+        [program, ..] if program.ends_with("/inspect-sandbox-tools") => children != Children::Other,
+        // Aider calls psutil only on Windows.
+        [_, "-m", "aider", ..] => true,
+        [_, script, ..] if script.ends_with("/aider") => true,
+        _ => process.comm == "aider",
+    }
 }
 
 /// Warns of open files of the cgroup that this host lacks, if there are any.
@@ -164,15 +209,39 @@ mod tests {
     use super::Risk::{RandomNumbers, StartTimes};
     use super::*;
 
+    const PSUTIL: &str = "/psutil/_psutil_linux.abi3.so";
+
+    fn judge(comm: &str, cmdline: &str, mapped: &str, children: Children) -> Vec<Risk> {
+        let process = Process {
+            pid: 70,
+            inside_pid: 7,
+            comm: comm.into(),
+            cmdline: cmdline.split(' ').map(String::from).collect(),
+        };
+        let maps = format!("1000-2000 r-xp 0 00:2a 7 {mapped}\n");
+        judge_process(&process, &maps, children)
+    }
+
     #[test]
     fn risks_follow_from_the_mapped_files() {
-        let judge = |path: &str, has_children| {
-            judge_mappings(&format!("1000-2000 r-xp 0 00:2a 7 {path}\n"), has_children)
-        };
-        assert_eq!(judge("/opt/bin/node", true), [RandomNumbers]);
-        assert!(judge("/home/node/bin/sh", true).is_empty());
-        assert_eq!(judge("/jdk/libjvm.so", false), [RandomNumbers]);
-        assert_eq!(judge("/jdk/libjvm.so", true), [RandomNumbers, StartTimes]);
-        assert_eq!(judge("/psutil/_psutil_linux.abi3.so", false), [StartTimes]);
+        let judge = |path, children| judge("main", "main", path, children);
+        assert_eq!(judge("/opt/bin/node", Children::Other), [RandomNumbers]);
+        assert!(judge("/home/node/bin/sh", Children::Other).is_empty());
+        assert_eq!(judge("/jdk/libjvm.so", Children::None), [RandomNumbers]);
+        let parent = judge("/jdk/libjvm.so", Children::OnTerminals);
+        assert_eq!(parent, [RandomNumbers, StartTimes]);
+        assert_eq!(judge(PSUTIL, Children::None), [StartTimes]);
+    }
+
+    #[test]
+    fn psutil_is_no_risk_in_aider_and_in_inspects_server_without_jobs() {
+        let is_safe = |comm, cmdline, children| judge(comm, cmdline, PSUTIL, children).is_empty();
+        assert!(is_safe("aider", "python3 -E /bin/aider", Children::Other));
+        assert!(is_safe("python3", "python3 /bin/aider", Children::Other));
+        assert!(is_safe("python3", "python3 -m aider --yes", Children::None));
+        assert!(!is_safe("python3", "python3 test.py aider", Children::None));
+        let server = "/var/tmp/.tools/inspect-sandbox-tools server";
+        assert!(is_safe("inspect-sandbox", server, Children::OnTerminals));
+        assert!(!is_safe("inspect-sandbox", server, Children::Other));
     }
 }

@@ -14,14 +14,12 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use tidepool_proto::ErrorReason;
 
-use crate::disks::sandbox_disk::{Disk, locate_settings};
+use crate::disks::sandbox_disk::{Disk, IMAGE_LINK_PREFIX, locate_settings};
 use crate::disks::served_disk::ServedDisk;
 use crate::error::{Context, HostError, Result};
 
 /// ext4 counts a failed write of a file as a warning, and one of its own tables as an error.
 const COUNTERS: [&str; 2] = ["warning_count", "errors_count"];
-
-const IMAGE_LINK_PREFIX: &str = "image-server.";
 
 /// The reason why a disk has failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -25,6 +25,10 @@ pub(crate) const BLOCK: u64 = 4096;
 pub(crate) const IMAGE: &str = "disk.img";
 /// A hard link to the base of a served disk. The daemon removes it to end all waits for contents.
 pub(crate) const BASE: &str = "disk.base";
+/// Leads to the loop device of a served image, which has no mount in its directory.
+pub(crate) const DEVICE_LINK: &str = "device";
+/// Begins the name of a link to the server that shows the image of one container.
+pub(super) const IMAGE_LINK_PREFIX: &str = "image-server.";
 /// Even a full disk begins with this room, for the directories of the overlay.
 const LEAST_ROOM: u64 = 64 << 10;
 /// A disk exceeds its limit by this plus a sixteenth of the limit. The extra room holds ext4's own

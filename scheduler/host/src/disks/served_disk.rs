@@ -12,7 +12,7 @@ use tidepool_fs::ext4::BaseFile;
 use tokio::net::UnixListener;
 
 use crate::disks::detached_mount::name_descriptor;
-use crate::disks::sandbox_disk::{BASE, Disk};
+use crate::disks::sandbox_disk::{BASE, DEVICE_LINK, Disk};
 use crate::disks::server::{LOG, SOCKET, build_command, mount_file};
 use crate::error::{Context, Result};
 use crate::store::history::restore_error;
@@ -20,9 +20,6 @@ use crate::store::transfer::Fetcher;
 
 /// The pieces of one fetch for which a restore waits.
 const BATCH_PIECES: u64 = 256;
-
-/// Leads to the loop device of a served image, which has no mount in its directory.
-pub(crate) const DEVICE_LINK: &str = "device";
 
 pub(crate) struct ServedDisk {
     dir: File,

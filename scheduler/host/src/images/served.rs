@@ -14,8 +14,8 @@ use tidepool_fs::ext4::BaseFile;
 use tidepool_proto::TreeId;
 
 use crate::disks::loop_device::LoopDevice;
-use crate::disks::sandbox_disk::{BASE, IMAGE};
-use crate::disks::served_disk::{DEVICE_LINK, ServedDisk};
+use crate::disks::sandbox_disk::{BASE, DEVICE_LINK, IMAGE};
+use crate::disks::served_disk::ServedDisk;
 use crate::disks::supplier::{Base, ImageBase, Supplier};
 use crate::error::{Context, Result};
 use crate::images::dirs::{ImageDir, Mark};

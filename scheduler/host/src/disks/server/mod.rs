@@ -15,6 +15,7 @@ mod fuse;
 mod requests;
 mod sectors;
 mod shared_memory;
+mod users;
 
 use std::fs::File;
 use std::io::{self, Write};

@@ -15,7 +15,8 @@ use parking_lot::{Condvar, Mutex};
 use super::fuse::{MAX_BYTES, Request, decode_request, encode_written};
 use super::sectors::Sectors;
 use super::shared_memory::{SharedMemory, Slot};
-use crate::disks::sandbox_disk::{BASE, Disk};
+use super::users::ImageUsers;
+use crate::disks::sandbox_disk::{BASE, DEVICE_LINK, Disk};
 use crate::fuse::{OPCODE_BYTE, respond};
 
 /// The daemon's socket. The server sends the numbers of pieces as a line of JSON.
@@ -33,6 +34,7 @@ pub(super) struct Server {
     parking: Mutex<()>,
     has_parked: Condvar,
     unmounted_pauses: AtomicU32,
+    image_users: Mutex<ImageUsers>,
 }
 
 impl Server {
@@ -44,6 +46,7 @@ impl Server {
             parking: Mutex::new(()),
             has_parked: Condvar::new(),
             unmounted_pauses: AtomicU32::new(0),
+            image_users: Mutex::default(),
         }
     }
 
@@ -220,7 +223,8 @@ impl Server {
         let disk = Disk::new(Path::new("."));
         let is_unmounted = disk.root().exists() && !disk.is_mounted();
         let pauses = self.unmounted_pauses.fetch_add(is_unmounted.into(), SeqCst);
-        if pauses >= UNMOUNTED_PAUSES || !Path::new(BASE).exists() {
+        let is_left = Path::new(DEVICE_LINK).is_symlink() && self.image_users.lock().have_left();
+        if pauses >= UNMOUNTED_PAUSES || is_left || !Path::new(BASE).exists() {
             return Err(io::Error::from_raw_os_error(libc::ENODEV));
         }
         Ok(())

@@ -1,0 +1,74 @@
+//! Tells the server of an image whether a container still has that image. `requests.rs` asks while
+//! a read waits.
+//!
+//! The last unmount of an image waits for the kernel's reads ahead, and no signal ends that wait. If
+//! the daemon unmounts, nobody can supply those reads, so the server has to give them up.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use tidepool_scheduler_core::mountinfo;
+
+use crate::disks::sandbox_disk::IMAGE_LINK_PREFIX;
+
+/// The table of mounts may be long, so it is read no more often.
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// One look may miss a sandbox whose directory is being renamed.
+const MAX_MISSES: u32 = 4;
+
+/// The looks that have found no container, one after another.
+#[derive(Default)]
+pub(super) struct ImageUsers {
+    misses: u32,
+    last_look: Option<Instant>,
+}
+
+impl ImageUsers {
+    /// Returns whether no container has had the image of this server for a while.
+    pub(super) fn have_left(&mut self) -> bool {
+        let since = self.last_look.map(|at| at.elapsed());
+        if since.is_none_or(|since| since >= LOOK_INTERVAL) {
+            if since.is_some_and(|since| since > LOOK_INTERVAL * MAX_MISSES) {
+                self.misses = 0;
+            }
+            // In doubt, a container has it.
+            let has_user = has_user().unwrap_or(true);
+            self.misses = if has_user { 0 } else { self.misses + 1 };
+            self.last_look = Some(Instant::now());
+        }
+        self.misses >= MAX_MISSES
+    }
+}
+
+/// Looks for a mounted overlay whose sandbox links to this server.
+fn has_user() -> io::Result<bool> {
+    let own = fs::metadata(".")?;
+    let table = fs::read("/proc/self/mountinfo")?;
+    for overlay in mountinfo::parse(&table).filter(|mount| mount.kind == b"overlay") {
+        // The roots of a group lie one level deeper.
+        for dir in overlay.path().ancestors().skip(1).take(2) {
+            match links_to(dir, &own) {
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                Ok(false) => {}
+                found => return found,
+            }
+        }
+    }
+    Ok(false)
+}
+
+fn links_to(dir: &Path, server: &fs::Metadata) -> io::Result<bool> {
+    let is_server = |own: fs::Metadata| (own.dev(), own.ino()) == (server.dev(), server.ino());
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if (entry.file_name().to_string_lossy()).starts_with(IMAGE_LINK_PREFIX)
+            && fs::metadata(entry.path()).is_ok_and(is_server)
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

@@ -8,6 +8,7 @@ use tidepool_proto::recipe::{Recipe, Segment};
 use tidepool_proto::tree::Content;
 
 use super::inodes::{FileContent, ImageTree};
+use super::layout::BLOCK;
 use crate::capture::display_path;
 use crate::chunks::{ChunkSource, LoadedChunks, SourceError, load_recipe};
 use crate::ext4::ContentMap;
@@ -74,6 +75,52 @@ pub(super) fn map_contents(
     source: &mut dyn ChunkSource,
 ) -> Result<ContentMap, RestoreError> {
     let mut map = ContentMap::new(0);
+    visit_contents(tree, source, |position, body| match body {
+        ContentBody::Bytes(bytes) => map.add_bytes(offsets[position], bytes),
+        ContentBody::Recipe(recipe) => map.add_recipe(offsets[position], recipe),
+    })?;
+    Ok(map)
+}
+
+/// Returns the bytes that each content takes on a disk: whole blocks, and nothing for holes.
+pub fn measure_contents(
+    tree: &ImageTree,
+    source: &mut dyn ChunkSource,
+) -> Result<Vec<u64>, RestoreError> {
+    let mut sizes = vec![0; tree.contents().len()];
+    visit_contents(tree, source, |position, body| {
+        sizes[position] = match body {
+            ContentBody::Bytes(bytes) => (bytes.len() as u64).next_multiple_of(BLOCK),
+            ContentBody::Recipe(recipe) => count_blocks(recipe) * BLOCK,
+        };
+    })?;
+    Ok(sizes)
+}
+
+fn count_blocks(recipe: &Recipe) -> u64 {
+    let (mut blocks, mut counted_up_to, mut at) = (0, 0, 0);
+    for segment in &recipe.segments {
+        if let Segment::Data { .. } = segment {
+            let end = (at + segment.len()).div_ceil(BLOCK);
+            blocks += end - counted_up_to.max(at / BLOCK);
+            counted_up_to = end;
+        }
+        at += segment.len();
+    }
+    blocks
+}
+
+enum ContentBody<'a> {
+    Bytes(&'a [u8]),
+    Recipe(&'a Recipe),
+}
+
+/// Calls `visit` with the position and the body of each content, in their order.
+fn visit_contents(
+    tree: &ImageTree,
+    source: &mut dyn ChunkSource,
+    mut visit: impl FnMut(usize, ContentBody<'_>),
+) -> Result<(), RestoreError> {
     let fail = |file: &FileContent, source| RestoreError::Source {
         path: display_path(&tree.find_path(file)),
         source,
@@ -85,17 +132,17 @@ pub(super) fn map_contents(
     });
     let recipes = LoadedChunks::load(source, names.copied().collect());
     let mut recipes = recipes.map_err(|e| fail(&tree.contents()[0], e))?;
-    for (file, at) in tree.contents().iter().zip(offsets) {
+    for (position, file) in tree.contents().iter().enumerate() {
         match &file.content {
-            Content::Inline(bytes) => map.add_bytes(*at, bytes),
-            Content::Recipe(recipe) => map.add_recipe(*at, recipe),
+            Content::Inline(bytes) => visit(position, ContentBody::Bytes(bytes)),
+            Content::Recipe(recipe) => visit(position, ContentBody::Recipe(recipe)),
             Content::Stored { len, recipe } => {
-                let recipe = load_recipe(&mut recipes, recipe, *len);
-                map.add_recipe(*at, &recipe.map_err(|e| fail(file, e))?);
+                let recipe = load_recipe(&mut recipes, recipe, *len).map_err(|e| fail(file, e))?;
+                visit(position, ContentBody::Recipe(&recipe));
             }
         }
     }
-    Ok(map)
+    Ok(())
 }
 
 struct Batch<'a> {

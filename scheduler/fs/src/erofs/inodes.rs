@@ -109,6 +109,11 @@ pub(super) enum Body {
 }
 
 impl ImageTree {
+    pub fn count_inodes(&self) -> u64 {
+        self.inodes.len() as u64
+    }
+
+    /// Adds up the lengths of the contents, with their holes.
     pub fn count_content_bytes(&self) -> u64 {
         self.contents()
             .iter()

@@ -82,6 +82,11 @@ impl Layout {
     }
 }
 
+/// Returns the bytes of an EROFS without its contents.
+pub fn measure_metadata(tree: &ImageTree) -> u64 {
+    Layout::plan(tree).blocks * BLOCK
+}
+
 /// Returns the bytes of an inode with its own attributes.
 fn measure_head(inode: &Inode) -> u64 {
     if inode.xattrs.is_empty() && !matches!(inode.body, Body::Content(_)) {

@@ -14,6 +14,7 @@ mod inodes;
 mod layout;
 mod writer;
 
-pub use contents::{ContentTarget, write_contents};
+pub use contents::{ContentTarget, measure_contents, write_contents};
 pub use inodes::{ContentName, FileContent, ImageTree};
+pub use layout::measure_metadata;
 pub use writer::{write_base, write_metadata, write_whole};

@@ -27,6 +27,8 @@ pub enum Disturbance<'a> {
     FreezesOfCommand(Duration),
     /// The disk was full below the sandbox's limit.
     FullDisk,
+    /// A read of the sandbox's image has failed, because the host had no space for the contents.
+    NoRoomForImage,
     /// Others kept the sandbox from its CPUs for `waited`, of the time `runnable`.
     CpuWait {
         waited: Duration,
@@ -81,7 +83,7 @@ impl Disturbance<'_> {
             Self::MemoryKill => (Kind::HostMemoryKill, true, None),
             Self::Freeze(time) => (Kind::HostFreeze, time >= LONG_FREEZE, Some(time)),
             Self::FreezesOfCommand(time) => (Kind::HostFreeze, false, Some(time)),
-            Self::FullDisk => (Kind::HostShortage, true, None),
+            Self::FullDisk | Self::NoRoomForImage => (Kind::HostShortage, true, None),
             Self::CpuWait {
                 waited,
                 runnable,
@@ -129,6 +131,9 @@ impl Disturbance<'_> {
             ),
             Self::FullDisk => {
                 "the sandbox's disk was full below its limit, because the host lacks space".into()
+            }
+            Self::NoRoomForImage => {
+                "a read of the sandbox's image failed, because the host lacks space".into()
             }
             Self::CpuWait {
                 waited, runnable, ..

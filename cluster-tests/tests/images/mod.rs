@@ -4,6 +4,7 @@ mod names;
 mod pulls;
 mod real_registry;
 mod served;
+mod space;
 mod tokens;
 mod volume;
 

@@ -158,6 +158,10 @@ impl HostError {
         Self { obstacle, ..self }
     }
 
+    pub(crate) fn is_no_room(&self) -> bool {
+        self.reason == Some(ErrorReason::NoRoom)
+    }
+
     pub(crate) fn is_for_begun_call(&self) -> bool {
         self.obstacle == Some(Obstacle::BegunCall)
     }

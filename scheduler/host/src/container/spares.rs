@@ -48,8 +48,9 @@ impl ContainerHost {
         let Some(Spare { kind, slot, .. }) = self.spares.by_id.lock().remove(&launch.id) else {
             return Ok(None);
         };
-        if let Some((spare, _image)) = slot.lock().await.take()
+        if let Some((spare, image)) = slot.lock().await.take()
             && Some(kind) == Kind::of(launch.image, launch.spec)
+            && image.check_reads().is_ok()
             && probe_disk(&launch.dir.0, "a spare container").is_ok()
         {
             match self

@@ -4,6 +4,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tidepool_proto::TreeId;
+use tidepool_proto::api::Isolation;
+use tidepool_proto::mask::Disturbance;
+
+use crate::context::HostContext;
 use crate::host::Host;
 use crate::host::space::list_images_in_use;
 
@@ -36,17 +41,39 @@ pub(super) async fn keep_removing_layers(host: Arc<Host>) {
     }
 }
 
+/// Masks each container that has an image, since the image's server cannot tell its readers apart.
+fn mask_readers(host: &Host, image: TreeId) {
+    let context: &Arc<HostContext> = host;
+    for sandbox in host.sandboxes.list_living() {
+        let record = &sandbox.record;
+        if record.spec.isolation == Isolation::Container
+            && record.list_images().iter().any(|(_, own)| *own == image)
+            && sandbox.find_book().is_some()
+        {
+            sandbox.report_incident(context, Disturbance::NoRoomForImage.judge());
+        }
+    }
+}
+
 /// Evicts unused images as long as the daemon lives. It must know its running sandboxes by then.
 pub(super) async fn keep_evicting_images(host: Arc<Host>) {
     let keep: Duration = *host.config.keep_images;
     let owner = Arc::downgrade(&host);
     let list_in_use = move || owner.upgrade().map(|host| list_images_in_use(&host));
+    let owner = Arc::downgrade(&host);
+    let mask = move |image| {
+        owner
+            .upgrade()
+            .map(|host| mask_readers(&host, image))
+            .is_some()
+    };
     (host.images.local)
-        .allow_evictions(Box::new(list_in_use))
+        .allow_evictions(Box::new(list_in_use), Box::new(mask))
         .await;
     let (pause, mut evicted_at) = (keep.min(LONGEST_EVICTION_PAUSE), Instant::now());
     loop {
-        tokio::time::sleep(keep.clamp(SHORTEST_EVICTION_PAUSE, ROOM_PAUSE)).await;
+        let demand = host.images.local.wait_for_demand();
+        let _ = tokio::time::timeout(keep.clamp(SHORTEST_EVICTION_PAUSE, ROOM_PAUSE), demand).await;
         if evicted_at.elapsed() < pause {
             host.images.local.make_room().await;
             continue;

@@ -1,10 +1,12 @@
 //! The free space of the state directory's file system, which sandboxes share with the store.
 //! `host.rs` calls [`DiskSpace::share`] periodically; restores, merges and dumps to disk reserve
-//! space with a [`Promise`].
+//! space with a [`Promise`], and images with an `ImagePromise`.
 //!
 //! The limits of all disks may exceed the free space. So each disk's *room*, the bytes that its
 //! programs may still write, is a fair share of it. The *kept* space is for the store, but promises
 //! and nearly empty disks may borrow part of it. See `docs/design/46-sandbox-disks.md`.
+
+mod images;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,6 +16,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tidepool_proto::ErrorKind;
 
+pub(crate) use self::images::ImagePromise;
 use crate::disks::sandbox_disk::{BLOCK, Disk, DiskUsage};
 use crate::error::{HostError, Obstacle, Result};
 use crate::state::limits::read_available_bytes;
@@ -64,6 +67,8 @@ pub struct DiskSpace {
     term: Mutex<Option<(Instant, u64)>>,
     /// The bytes that those disks had taken, and that the host's disk did not have yet.
     unwritten: AtomicU64,
+    /// The number of those disks.
+    disks: AtomicU64,
     /// The last division has given a disk less room than its limit.
     is_squeezing: AtomicBool,
     /// The free bytes with which no such disk would be full soon, or 0.
@@ -102,11 +107,15 @@ impl SpareRoom {
 struct Promised {
     small: u64,
     large: u64,
+    /// The bytes that images have yet to write.
+    images: u64,
+    /// The bytes that images have borrowed, written or not.
+    borrowed: u64,
 }
 
 impl Promised {
     fn total(&self) -> u64 {
-        self.small + self.large
+        self.small + self.large + self.images
     }
 
     fn select(&mut self, is_small: bool) -> &mut u64 {
@@ -144,6 +153,7 @@ impl DiskSpace {
             division: Mutex::default(),
             term: Mutex::default(),
             unwritten: AtomicU64::new(0),
+            disks: AtomicU64::new(0),
             is_squeezing: AtomicBool::new(false),
             wanted_free: AtomicU64::new(0),
         }
@@ -172,16 +182,10 @@ impl DiskSpace {
         read_available_bytes(&self.dir)
     }
 
-    /// Returns whether sandboxes or the store lack space, once so many more bytes are taken.
-    pub(crate) fn lacks_room_beside(&self, bytes: u64) -> bool {
-        let taken = bytes + self.promised.lock().total();
-        let wanted = self.wanted_free.load(Relaxed).max(2 * self.kept + taken);
-        self.read_free_bytes().is_ok_and(|free| free < wanted)
-    }
-
-    /// Ends the present division, so that the next one hands the freed space to the disks.
-    pub(crate) fn note_freed_space(&self) {
-        *self.term.lock() = None;
+    /// Returns the free bytes below which sandboxes or the store lack space.
+    pub(crate) fn count_wanted_free(&self) -> u64 {
+        let ample = 2 * self.kept + self.promised.lock().total();
+        self.wanted_free.load(Relaxed).max(ample)
     }
 
     /// Returns whether fewer than a fiftieth of the file system's inodes are free.
@@ -343,6 +347,7 @@ impl DiskSpace {
         let unwritten = shared.iter().map(|(_, usage)| usage.count_unwritten());
         let unwritten = unwritten.sum();
         self.unwritten.store(unwritten, Relaxed);
+        self.disks.store(shared.len() as u64, Relaxed);
         let taken = self.kept + promised + unwritten;
         let uses = shared.iter().map(|(_, usage)| usage.count_charge());
         let uses: Vec<(u64, u64)> = uses.collect();

@@ -22,7 +22,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use crate::disks::free_space::{DiskSpace, Promise};
 use crate::disks::read_ahead::ReadAhead;
 use crate::disks::served_disk::ServedDisk;
-use crate::disks::server::LOST;
+use crate::disks::server::{LOST, NO_ROOM};
 use crate::error::{Context, HostError, Result};
 use crate::store::first_reads::FirstReads;
 use crate::store::history::restore_error;
@@ -46,6 +46,13 @@ const MAX_SUSPECTS: usize = 1 << 16;
 pub(crate) trait ImageBase: Send + Sync {
     /// Fetches sorted pieces. Blocks.
     fn fetch_pieces(&self, base: &BaseFile, pieces: &[u64]) -> Result<()>;
+
+    /// Fails unless the missing pieces have a promise of space. Blocks.
+    fn promise_rest(&self) -> Result<()>;
+
+    /// Masks the sandboxes of the image for a read that has found no room. Returns whether that
+    /// read may fail.
+    fn mask_readers(&self) -> bool;
 
     /// Whether the pieces that no program reads are fetched too.
     fn wants_all(&self) -> bool;
@@ -249,12 +256,24 @@ impl Supplier {
             reads.wait_for_batches(&pieces).await;
         }
         let _urgent = base.urgent.acquire().await;
-        if !self.fetch_on_thread(base, pieces).await? {
-            let _ = server.write_all(&[LOST]).await;
+        match self.fetch_on_thread(base, pieces).await {
+            Ok(true) => {}
+            Ok(false) => drop(server.write_all(&[LOST]).await),
+            Err(e)
+                if e.is_no_room() && base.image.as_ref().is_some_and(|own| own.mask_readers()) =>
+            {
+                tracing::warn!(error = %e, "cannot fetch a part of an image, its read fails");
+                let _ = server.write_all(&[NO_ROOM]).await;
+                return Ok(());
+            }
+            Err(e) => return Err(e),
         }
         drop(server);
-        if !window.is_empty() {
-            self.fetch_on_thread(base, window.collect()).await?;
+        if !window.is_empty()
+            && let Err(e) = self.fetch_on_thread(base, window.collect()).await
+            && !e.is_no_room()
+        {
+            return Err(e);
         }
         Ok(())
     }
@@ -305,6 +324,9 @@ impl Supplier {
             base.file.list_missing(pieces).context("reading a base")?,
         );
         if !missing.is_empty() {
+            let own = base.clone();
+            let promise = move || own.image.as_ref().map(|image| image.promise_rest());
+            tasks::spawn_blocking(promise).await?.transpose()?;
             self.fetch_on_thread(base, missing).await?;
             tokio::time::sleep(began.elapsed().min(CHECK_INTERVAL)).await;
             for _ in (0..MAX_YIELDS).take_while(|_| self.is_wanted.swap(false, Relaxed)) {

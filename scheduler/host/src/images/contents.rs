@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tidepool_basics::tasks;
-use tidepool_fs::erofs::{ContentName, ContentTarget, FileContent, ImageTree, write_contents};
+use tidepool_fs::erofs::{ContentName, ContentTarget, write_contents};
 use tidepool_proto::ErrorKind;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
@@ -19,8 +19,11 @@ use tokio::task::JoinSet;
 
 use crate::disks::detached_mount::name_descriptor;
 use crate::error::{Context, HostError, Result};
+use crate::images::builder::LoadedImage;
 use crate::images::dirs::{ImageDir, ImageDirs, Mark};
 use crate::images::hook::{ImageHook, LOST, SOCKET};
+use crate::images::room::Space;
+use crate::images::space::ImageSpace;
 use crate::store::first_reads::{FirstReads, Subject};
 use crate::store::history::restore_error;
 use crate::store::transfer::Store;
@@ -48,7 +51,8 @@ pub(super) struct IncompleteImage {
     store: Store,
     dirs: ImageDirs,
     dir: ImageDir,
-    tree: ImageTree,
+    loaded: LoadedImage,
+    space: Arc<ImageSpace>,
     first_reads: FirstReads,
     hook: Mutex<Option<Arc<ImageHook>>>,
     /// The numbers of the hook's requests that are being served.
@@ -58,13 +62,20 @@ pub(super) struct IncompleteImage {
 }
 
 impl IncompleteImage {
-    pub(super) fn new(store: Store, dirs: ImageDirs, dir: ImageDir, tree: ImageTree) -> Arc<Self> {
+    pub(super) fn new(
+        store: Store,
+        dirs: ImageDirs,
+        dir: ImageDir,
+        loaded: LoadedImage,
+        space: Arc<ImageSpace>,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            first_reads: FirstReads::new(store.clone(), Subject::Image, tree.id()),
+            first_reads: FirstReads::new(store.clone(), Subject::Image, loaded.tree.id()),
             store,
             dirs,
             dir,
-            tree,
+            loaded,
+            space,
             hook: Mutex::default(),
             requests: watch::Sender::default(),
             next_request: AtomicU64::new(0),
@@ -103,7 +114,7 @@ impl IncompleteImage {
     }
 
     async fn fetch_listed(self: &Arc<Self>) {
-        let measure = |part: u64| Some(self.tree.contents().get(part as usize)?.content.len());
+        let measure = |part: u64| self.loaded.sizes.get(part as usize).copied();
         let fetch = |parts: Vec<u64>| async move { self.fetch_parts(parts).await.is_ok() };
         self.first_reads
             .fetch_listed(PARALLEL_LISTED, measure, fetch)
@@ -154,8 +165,13 @@ impl IncompleteImage {
 
     /// Fetches all missing contents, and marks the image as complete.
     pub(super) async fn fetch_all(self: &Arc<Self>) -> Result<()> {
-        let mut running = JoinSet::new();
-        for batch in split_into_batches(self.tree.contents()) {
+        let (this, mut running) = (self.clone(), JoinSet::new());
+        let count_missing = move || {
+            this.space
+                .set_missing(this.loaded.measure_absent(&this.dirs))
+        };
+        tasks::spawn_blocking(count_missing).await?;
+        for batch in split_into_batches(&self.loaded.sizes) {
             if running.len() == PARALLEL_BATCHES
                 && let Some(fetched) = running.join_next().await
             {
@@ -163,11 +179,15 @@ impl IncompleteImage {
             }
             self.wait_for_requests().await;
             let this = self.clone();
-            running.spawn_blocking(move || this.fetch(&this.tree.contents()[batch]));
+            running.spawn_blocking(move || {
+                this.space.promise_rest()?;
+                this.fetch(batch)
+            });
         }
         while let Some(fetched) = running.join_next().await {
             fetched??;
         }
+        self.space.set_missing(Space::default());
         self.dir.mark(Mark::Complete)?;
         self.dir.sync_later();
         Ok(())
@@ -185,7 +205,8 @@ impl IncompleteImage {
         self.requests.send_if_modified(|open| open.remove(&request));
         // After other errors the hook asks again.
         if let Err(e) = fetched
-            && matches!(e.kind, ErrorKind::Corruption | ErrorKind::NotFound)
+            && (matches!(e.kind, ErrorKind::Corruption | ErrorKind::NotFound)
+                || e.is_no_room() && self.space.mask_readers())
         {
             tracing::error!(content = %name, error = %e, "cannot fetch a file of an image");
             let _ = hook.write_all(&[LOST]).await;
@@ -193,7 +214,7 @@ impl IncompleteImage {
     }
 
     async fn fetch_opened(self: &Arc<Self>, name: &ContentName) -> Result<()> {
-        let position = self.tree.locate_content(name);
+        let position = self.loaded.tree.locate_content(name);
         let part = position.ok_or_else(|| HostError::not_found("the image lacks it"))? as u64;
         self.first_reads.note_parts([part]);
         self.first_reads.wait_for_batches(&[part]).await;
@@ -204,18 +225,26 @@ impl IncompleteImage {
     /// Fetches contents by their positions.
     async fn fetch_parts(self: &Arc<Self>, parts: Vec<u64>) -> Result<()> {
         let this = self.clone();
-        let fetch = move || this.fetch(parts.iter().map(|at| &this.tree.contents()[*at as usize]));
+        let fetch = move || this.fetch(parts.iter().map(|at| *at as usize));
         tasks::spawn_blocking(fetch).await?
     }
 
-    /// Fetches those of `contents` that this host lacks. Each gets its name only when it is whole.
-    fn fetch<'a>(&self, contents: impl IntoIterator<Item = &'a FileContent>) -> Result<()> {
+    /// Fetches the contents at these positions, unless this host has them.
+    fn fetch(&self, positions: impl IntoIterator<Item = usize>) -> Result<()> {
+        let contents = self.loaded.tree.contents();
+        let is_missing = |at: &usize| !self.dirs.share_content(&self.dir, &contents[*at].name);
+        let missing = Vec::from_iter(positions.into_iter().filter(is_missing));
+        let space = self.loaded.measure(missing.iter().copied());
+        self.space.write(space, || self.write_files(&missing))
+    }
+
+    /// Each content gets its name only when it is whole.
+    fn write_files(&self, positions: &[usize]) -> Result<()> {
         let mut files = Vec::new();
-        for content in contents {
-            if !self.dirs.share_content(&self.dir, &content.name) {
-                let file = self.dir.create_unnamed(content.content.len());
-                files.push((content, file.context("making a file of an image")?));
-            }
+        for at in positions {
+            let content = &self.loaded.tree.contents()[*at];
+            let file = self.dir.create_unnamed(content.content.len());
+            files.push((content, file.context("making a file of an image")?));
         }
         let targets = files.iter().map(|(content, file)| ContentTarget {
             content,
@@ -223,7 +252,7 @@ impl IncompleteImage {
             offset: 0,
         });
         let mut source = self.store.fetcher();
-        write_contents(&self.tree, &Vec::from_iter(targets), &mut source)
+        write_contents(&self.loaded.tree, &Vec::from_iter(targets), &mut source)
             .map_err(|e| restore_error(&e))?;
         for (content, file) in &files {
             let added = self.dirs.add_content(&self.dir, &content.name, file);
@@ -233,15 +262,15 @@ impl IncompleteImage {
     }
 }
 
-fn split_into_batches(contents: &[FileContent]) -> Vec<Range<usize>> {
+fn split_into_batches(sizes: &[u64]) -> Vec<Range<usize>> {
     let (mut batches, mut first, mut bytes) = (Vec::new(), 0, 0);
-    for (index, content) in contents.iter().enumerate() {
-        bytes += content.content.len();
+    for (index, size) in sizes.iter().enumerate() {
+        bytes += size;
         if bytes >= BATCH_BYTES || index + 1 - first == BATCH_FILES {
             batches.push(first..index + 1);
             (first, bytes) = (index + 1, 0);
         }
     }
-    batches.push(first..contents.len());
+    batches.push(first..sizes.len());
     batches
 }

@@ -10,6 +10,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use tidepool_fs::erofs::ContentName;
@@ -26,6 +27,8 @@ const IMPORT_PREFIX: &str = "import-";
 const FETCH_PREFIX: &str = "fetch-";
 /// The file with the id of the boot that made an image, or that last checked the pool.
 const BOOT: &str = "boot";
+/// An empty file that was changed at the last use of an image.
+const USED: &str = "used";
 
 /// The ways to keep an image on a host, the best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,6 +120,22 @@ impl ImageDir {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.context(format!("removing {}", path.display())),
         }
+    }
+
+    /// Keeps the time of a use for the next daemon.
+    pub(crate) fn note_use(&self) {
+        let file = File::create(self.0.join(USED));
+        if let Err(e) = file.and_then(|file| file.set_modified(SystemTime::now())) {
+            tracing::debug!(image = %self.0.display(), error = %e, "cannot note an image's use");
+        }
+    }
+
+    /// Returns the time since the last use, or else since the last change. In doubt it is zero.
+    pub(crate) fn read_age(&self) -> Duration {
+        let meta = fs::metadata(self.0.join(USED)).or_else(|_| fs::metadata(&self.0));
+        let time = meta.and_then(|meta| meta.modified()).ok();
+        time.and_then(|time| time.elapsed().ok())
+            .unwrap_or_default()
     }
 
     /// Syncs a complete image on a thread of its own. That takes long on a busy disk.
@@ -258,6 +277,10 @@ impl ImageDirs {
             }
         }
         Ok(())
+    }
+
+    pub(crate) fn has_content(&self, name: &ContentName) -> bool {
+        self.pool.join(name.to_string()).exists()
     }
 
     /// Returns whether an image has a content, after taking it from the pool if it is there.

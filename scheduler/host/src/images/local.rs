@@ -3,6 +3,7 @@
 //!
 //! See `docs/design/75-images.md`.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -10,22 +11,21 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tidepool_basics::tasks;
-use tidepool_fs::erofs::ImageTree;
-use tidepool_proto::TreeId;
 use tidepool_proto::api::space::ImageCache;
 use tidepool_proto::image_keys::{ImageKeys, ImageRange, derive_image_key};
+use tidepool_proto::{ErrorReason, TreeId};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::config::ImageFetch;
 use crate::disks::loop_device::LoopDevice;
 use crate::disks::supplier::Supplier;
-use crate::error::{Context, Result};
-use crate::images::builder::ImageBuilder;
+use crate::error::{Context, HostError, Result};
+use crate::images::builder::{ImageBuilder, LoadedImage};
 use crate::images::contents::IncompleteImage;
 use crate::images::dirs::{ImageDir, ImageForm, Mark};
 use crate::images::hook::ImageHook;
-use crate::images::room::{ImageRoom, Space, measure_dir};
+use crate::images::room::{ImageRoom, Reading, Space, measure_dir, measure_own_part};
 use crate::images::served::{ImageServers, is_serving, list_servers};
+use crate::images::space::{ImageSpace, ImageSpaces, MaskReaders};
 use crate::progress::Reporter;
 use crate::state::state_dir::StagingDir;
 
@@ -34,6 +34,8 @@ const REQUEST_WAIT: Duration = Duration::from_secs(60);
 
 /// How long an unused image keeps its loop device, its hook or server, and its background fetch.
 const KEEP_OPEN: Duration = Duration::from_secs(60);
+/// After the daemon's start, no image expires for so long. Its sandboxes may be about to return.
+const START_GRACE: Duration = Duration::from_secs(15 * 60);
 /// A server ends a moment after its device. An eviction looks so often, and then spares the image.
 const SERVER_END_POLL: Duration = Duration::from_millis(20);
 const SERVER_END_POLLS: usize = 50;
@@ -45,11 +47,11 @@ pub(crate) type ListInUse = Box<dyn Fn() -> Option<BTreeSet<TreeId>> + Send + Sy
 pub(crate) struct LocalImages {
     builder: ImageBuilder,
     servers: ImageServers,
-    room: ImageRoom,
+    room: Arc<ImageRoom>,
+    spaces: Arc<ImageSpaces>,
+    started: Instant,
     /// Empty until the daemon knows its sandboxes. Locked during an eviction.
     list_in_use: tokio::sync::Mutex<Option<ListInUse>>,
-    /// Contents are fetched only when a program opens them.
-    is_on_demand: bool,
     slots: Mutex<HashMap<TreeId, Arc<Slot>>>,
     /// The images that are on the disk or on their way to it, for the reports to the store.
     keys: Mutex<ImageKeys>,
@@ -63,21 +65,28 @@ struct Slot {
     last_used: Mutex<Instant>,
 }
 
-impl Default for Slot {
-    fn default() -> Self {
-        Self {
+impl Slot {
+    fn new(age: Duration) -> Arc<Self> {
+        let now = Instant::now();
+        Arc::new(Self {
             open: tokio::sync::Mutex::default(),
             incomplete: Mutex::default(),
-            last_used: Mutex::new(Instant::now()),
-        }
+            last_used: Mutex::new(now.checked_sub(age).unwrap_or(now)),
+        })
+    }
+
+    fn note_use(&self, dir: &ImageDir) {
+        *self.last_used.lock() = Instant::now();
+        dir.note_use();
     }
 }
 
 struct OpenImage {
     dir: ImageDir,
     /// None for an unpacked image.
-    device: Option<LoopDevice>,
+    device: Option<Arc<LoopDevice>>,
     server: Option<PathBuf>,
+    space: Arc<ImageSpace>,
     _filling: Option<AbortOnDropHandle<()>>,
 }
 
@@ -87,22 +96,47 @@ pub(crate) struct ImageInUse {
     pub(crate) contents: Vec<PathBuf>,
     /// The directory of the server that shows a served image.
     pub(crate) server: Option<PathBuf>,
+    dir: ImageDir,
     slot: Arc<Slot>,
+    space: Arc<ImageSpace>,
+    /// The reads that had failed before this use.
+    failed_reads: u64,
+    _device: Option<Arc<LoopDevice>>,
     _hook: Option<Arc<ImageHook>>,
+}
+
+impl ImageInUse {
+    /// Fails if a read of the image has found no room during this use. Builds and spare containers
+    /// ask, since they have no mask.
+    pub(crate) fn check_reads(&self) -> Result<()> {
+        if self.space.count_failed_reads() == self.failed_reads {
+            return Ok(());
+        }
+        let text = "a read of the image has failed, because the host's disk has no room for it; \
+                    remove sandboxes or add space";
+        Err(HostError::unavailable(ErrorReason::NoRoom, text))
+    }
+
+    /// Returns the lack of room in place of the `error` of a start, if a read has found no room.
+    pub(crate) fn explain_failure(&self, error: HostError) -> HostError {
+        match self.check_reads() {
+            Ok(()) => error,
+            Err(cause) => cause.with_source(error),
+        }
+    }
 }
 
 impl Drop for ImageInUse {
     fn drop(&mut self) {
-        *self.slot.last_used.lock() = Instant::now();
+        self.slot.note_use(&self.dir);
     }
 }
 
 impl LocalImages {
     pub(super) fn new(
         builder: ImageBuilder,
-        room: ImageRoom,
+        room: Arc<ImageRoom>,
         supplier: Arc<Supplier>,
-        fetch: ImageFetch,
     ) -> Self {
         let (mut keys, mut images) = (
             ImageKeys::default(),
@@ -111,16 +145,22 @@ impl LocalImages {
         for (tree, _) in &images {
             keys.insert(derive_image_key(*tree));
         }
-        let slots = images.iter().map(|(tree, _)| (*tree, Arc::default()));
+        // An image may lie here in several forms. The form that was used last counts.
+        images.sort_by_cached_key(|(_, dir)| Reverse(dir.read_age()));
+        let slots = images
+            .iter()
+            .map(|(tree, dir)| (*tree, Slot::new(dir.read_age())));
         let slots = Mutex::new(slots.collect());
-        let servers = ImageServers::new(builder.store.clone(), supplier, fetch == ImageFetch::All);
+        let (store, spaces) = (builder.store.clone(), ImageSpaces::new(room.clone()));
+        let servers = ImageServers::new(store, supplier, spaces.clone(), !builder.is_on_demand);
         images.retain(|(_, dir)| dir.is_served());
         servers.resume(images);
         Self {
-            is_on_demand: fetch == ImageFetch::Used && builder.form.is_lazy(),
             builder,
             servers,
             room,
+            spaces,
+            started: Instant::now(),
             list_in_use: tokio::sync::Mutex::default(),
             slots,
             keys: Mutex::new(keys),
@@ -142,15 +182,22 @@ impl LocalImages {
     }
 
     fn find_slot(&self, tree: TreeId) -> Arc<Slot> {
-        self.slots.lock().entry(tree).or_default().clone()
+        let mut slots = self.slots.lock();
+        let slot = slots
+            .entry(tree)
+            .or_insert_with(|| Slot::new(Duration::ZERO));
+        slot.clone()
     }
 
     /// Makes an image usable. In the lazy and the served form, its contents may come later.
     pub(crate) async fn open(&self, tree: TreeId, report: &Reporter) -> Result<ImageInUse> {
         let slot = self.find_slot(tree);
         let mut open = slot.open.lock().await;
-        // The sandboxes of a server that has failed are being ended, and start with a new server.
-        open.take_if(|image| image.server.as_ref().is_some_and(|own| !is_serving(own)));
+        // A complete image needs no server. The sandboxes of a server that has failed are being
+        // ended, and start with a new server.
+        open.take_if(|OpenImage { dir, server, .. }| {
+            (server.as_ref()).is_some_and(|own| dir.has(Mark::Complete) || !is_serving(own))
+        });
         let image = match &mut *open {
             Some(image) => image,
             closed => {
@@ -183,16 +230,20 @@ impl LocalImages {
             lower: device.map_or_else(|| dir.rootfs(), |device| device.path.clone()),
             contents,
             server: image.server.clone(),
+            dir: dir.clone(),
             slot: slot.clone(),
+            space: image.space.clone(),
+            failed_reads: image.space.count_failed_reads(),
+            _device: image.device.clone(),
             _hook: hook,
         })
     }
 
     async fn open_dir(&self, tree: TreeId, slot: &Slot) -> Result<OpenImage> {
         let (form, dir) = (self.form(), self.builder.dirs.locate(tree, self.form()));
-        let mut loaded = None;
+        let (space, mut loaded) = (self.spaces.find(tree, &dir), None);
         if !dir.0.exists() {
-            loaded = Some(self.build_image(tree, None).await?);
+            loaded = Some(self.build_image(tree, None, &space).await?);
         } else if dir.has(Mark::Complete) && !dir.has(Mark::Synced) {
             dir.sync_later();
         }
@@ -210,23 +261,26 @@ impl LocalImages {
         let filling = self.start_filling(tree, &dir, loaded, slot).await?;
         Ok(OpenImage {
             dir,
-            device,
+            device: device.map(Arc::new),
             server,
+            space,
             _filling: filling,
         })
     }
 
-    /// Makes room for an image, and then its directory. Returns its tree.
-    async fn build_image(&self, tree: TreeId, import: Option<StagingDir>) -> Result<ImageTree> {
-        let builder = self.builder.clone();
-        let loaded = tasks::spawn_blocking(move || builder.load(tree)).await??;
-        let _coming =
-            (self.room).announce(Space::of_image(&loaded, self.form(), self.is_on_demand));
-        self.make_room().await;
-        let builder = self.builder.clone();
+    /// Gets a promise for an image, and then makes its directory.
+    async fn build_image(
+        &self,
+        tree: TreeId,
+        import: Option<StagingDir>,
+        space: &Arc<ImageSpace>,
+    ) -> Result<LoadedImage> {
+        let (builder, room, space) = (self.builder.clone(), self.room.clone(), space.clone());
         let build = move || {
+            let loaded = builder.load(tree)?;
             let root = (import.as_ref()).map(|import| ImageDir(import.path().into()).rootfs());
-            builder.build(&loaded, root.as_deref()).map(|()| loaded)
+            builder.build(&loaded, root.as_deref(), (&room, &space))?;
+            Ok(loaded)
         };
         tasks::spawn_blocking(build).await?
     }
@@ -236,7 +290,7 @@ impl LocalImages {
         &self,
         tree: TreeId,
         dir: &ImageDir,
-        loaded: Option<ImageTree>,
+        loaded: Option<LoadedImage>,
         slot: &Slot,
     ) -> Result<Option<AbortOnDropHandle<()>>> {
         if dir.has(Mark::Complete) || dir.is_served() {
@@ -246,10 +300,11 @@ impl LocalImages {
         let loaded =
             tasks::spawn_blocking(move || loaded.map_or_else(|| builder.load(tree), Ok)).await??;
         let ImageBuilder { store, dirs, .. } = self.builder.clone();
-        let image = IncompleteImage::new(store, dirs, dir.clone(), loaded);
+        let space = self.spaces.find(tree, dir);
+        let image = IncompleteImage::new(store, dirs, dir.clone(), loaded, space);
         let listener = image.listen()?;
         *slot.incomplete.lock() = Arc::downgrade(&image);
-        let filling = if self.is_on_demand {
+        let filling = if self.builder.is_on_demand {
             tasks::spawn(image.serve(listener))
         } else {
             tasks::spawn(image.fill(listener))
@@ -257,31 +312,39 @@ impl LocalImages {
         Ok(Some(AbortOnDropHandle::new(filling)))
     }
 
-    /// Keeps an image that was imported here, so that its contents need no fetch.
+    /// Keeps an image that was imported here if there is room, so that its contents need no fetch.
     pub(super) async fn keep_imported(&self, tree: TreeId, import: StagingDir) -> Result<()> {
-        if self.is_on_demand {
+        if self.builder.is_on_demand {
             return Ok(tasks::spawn_blocking(move || drop(import)).await?);
         }
-        let (slot, dir) = (
-            self.find_slot(tree),
-            self.builder.dirs.locate(tree, self.form()),
-        );
+        let slot = self.find_slot(tree);
+        let dir = self.builder.dirs.locate(tree, self.form());
         let _open = slot.open.lock().await;
-        *slot.last_used.lock() = Instant::now();
-        if dir.0.exists() {
-            return Ok(tasks::spawn_blocking(move || drop(import)).await?);
+        let kept = if dir.0.exists() {
+            Ok(tasks::spawn_blocking(move || drop(import)).await?)
+        } else {
+            self.build_imported(tree, import, dir.clone()).await
+        };
+        slot.note_use(&dir);
+        match kept {
+            // The store has the image, so the import has succeeded.
+            Err(e) if e.is_no_room() => {
+                tracing::info!(image = %tree, error = %e, "cannot keep an imported image here");
+                Ok(())
+            }
+            kept => kept,
         }
-        let (loaded, servers) = (
-            self.build_image(tree, Some(import)).await?,
-            self.servers.clone(),
-        );
+    }
+
+    async fn build_imported(&self, tree: TreeId, import: StagingDir, dir: ImageDir) -> Result<()> {
+        let (space, servers) = (self.spaces.find(tree, &dir), self.servers.clone());
+        let loaded = self.build_image(tree, Some(import), &space).await?;
+        self.keys.lock().insert(derive_image_key(tree));
         let fill = move || {
             drop(loaded);
-            dir.is_served().then(|| servers.fetch_all(&dir)).transpose()
+            (dir.is_served().then(|| servers.fetch_all(tree, &dir))).transpose()
         };
-        tasks::spawn_blocking(fill).await??;
-        self.keys.lock().insert(derive_image_key(tree));
-        Ok(())
+        tasks::spawn_blocking(fill).await?.map(drop)
     }
 
     /// Takes over the incomplete images of an earlier daemon. Programs may be waiting for them.
@@ -334,14 +397,22 @@ impl LocalImages {
         })
     }
 
-    /// Lets evictions begin.
-    pub(crate) async fn allow_evictions(&self, list_in_use: ListInUse) {
+    /// Lets evictions begin, and lets reads fail for a lack of space.
+    pub(crate) async fn allow_evictions(&self, list_in_use: ListInUse, mask_readers: MaskReaders) {
         *self.list_in_use.lock().await = Some(list_in_use);
+        self.room.note_vain_search();
+        self.spaces.mask_readers.get_or_init(|| mask_readers);
     }
 
-    /// Evicts unused images one by one, the oldest first, while the disk is crowded.
+    /// Waits until an image needs [`Self::make_room`] for its promise.
+    pub(crate) async fn wait_for_demand(&self) {
+        self.room.has_demand.notified().await;
+    }
+
+    /// Evicts unused images, the oldest first, while the disk is crowded or a promise needs that.
     pub(crate) async fn make_room(&self) {
-        if self.room.is_crowded()
+        let is_crowded = |free| self.room.is_crowded(free, Space::default());
+        if (self.room.read_free().is_ok_and(is_crowded) || !self.room.list_demands().is_empty())
             && let Err(e) = self.evict_unused(None).await
         {
             tracing::warn!(error = %e, "cannot evict an unused image");
@@ -357,37 +428,86 @@ impl LocalImages {
         let Some(in_use) = list_in_use.as_ref().and_then(|list| list()) else {
             return Ok(());
         };
-        let mut images = self.builder.dirs.list()?;
-        images.sort_by_cached_key(|(tree, _)| *self.find_slot(*tree).last_used.lock());
-        for (tree, dir) in images {
+        let keep = keep.filter(|keep| self.started.elapsed() >= START_GRACE.min(*keep));
+        let unused = self.list_unused(&in_use)?;
+        // The disk shows the space of an evicted image only a moment later, so this adds it up.
+        let (before, mut freed) = (self.room.read_free()?, Space::default());
+        let demands = self.select_demands(before, &unused).await?;
+        for (tree, dir) in unused {
             let slot = self.find_slot(tree);
-            if in_use.contains(&tree) {
-                *slot.last_used.lock() = Instant::now();
-                continue;
-            }
             let Ok(mut open) = slot.open.try_lock() else {
                 continue;
             };
             // The table holds the slot once, and this function too.
             let is_unused_for =
                 |time| Arc::strong_count(&slot) <= 2 && *slot.last_used.lock() + time <= listed_at;
-            let is_needless = is_unused_for(Duration::ZERO) && self.room.is_crowded();
+            let is_needless = is_unused_for(Duration::ZERO)
+                && self.lacks_space(before.add_freed(freed), &demands);
             if is_needless || keep.is_some_and(is_unused_for) {
                 *open = None;
                 *slot.incomplete.lock() = Weak::new();
-                self.evict_image(tree, dir).await?;
+                freed = freed.plus(self.evict_image(tree, dir).await?);
             } else if is_unused_for(KEEP_OPEN) && open.take().is_some() {
                 dir.mark(Mark::Closed)?;
             }
         }
+        if freed.is_empty() {
+            self.room.note_vain_search();
+        } else {
+            self.room.wait_for_return(before, freed).await;
+            self.room.disk.note_evicted_image(freed.bytes);
+        }
         self.forget_slots()
     }
 
-    async fn evict_image(&self, tree: TreeId, dir: ImageDir) -> Result<()> {
+    /// Lists the images that are not `in_use`, the oldest first. Notes the use of the others.
+    fn list_unused(&self, in_use: &BTreeSet<TreeId>) -> Result<Vec<(TreeId, ImageDir)>> {
+        let images = self.builder.dirs.list()?.into_iter();
+        let (used, mut unused): (Vec<_>, Vec<_>) = images.partition(|own| in_use.contains(&own.0));
+        for (tree, dir) in used {
+            self.find_slot(tree).note_use(&dir);
+        }
+        unused.sort_by_cached_key(|(tree, _)| *self.find_slot(*tree).last_used.lock());
+        Ok(unused)
+    }
+
+    /// Returns the demands that evictions can meet. No image goes for one that is too large anyway.
+    async fn select_demands(
+        &self,
+        free: Reading,
+        unused: &[(TreeId, ImageDir)],
+    ) -> Result<Vec<Space>> {
+        let mut demands = self.room.list_demands();
+        let lacks = demands.iter().map(|own| self.room.count_lack(free, *own));
+        let most = lacks.fold(Space::default(), Space::max);
+        let mut dirs = Vec::from_iter(unused.iter().map(|(_, dir)| dir.clone()));
+        let measure = move || {
+            let mut found = Space::default();
+            while !most.minus(found).is_empty()
+                && let Some(dir) = dirs.pop()
+            {
+                found = found.plus(measure_dir(&dir.0));
+            }
+            found
+        };
+        let evictable = tasks::spawn_blocking(measure).await?;
+        demands.retain(|own| self.room.count_lack(free, *own).minus(evictable).is_empty());
+        Ok(demands)
+    }
+
+    fn lacks_space(&self, free: Reading, demands: &[Space]) -> bool {
+        // A demand that has got its promise meanwhile must not count twice.
+        let waiting = self.room.list_demands();
+        let is_unmet = |own| waiting.contains(own) && !self.room.count_lack(free, *own).is_empty();
+        self.room.is_crowded(free, Space::default()) || demands.iter().any(is_unmet)
+    }
+
+    /// Returns the space that the image gives back. That is none if a server still shows it.
+    async fn evict_image(&self, tree: TreeId, dir: ImageDir) -> Result<Space> {
         let mut polls = 0..SERVER_END_POLLS;
         while list_servers(&dir).iter().any(|server| is_serving(server)) {
             if polls.next().is_none() {
-                return Ok(());
+                return Ok(Space::default());
             }
             tokio::time::sleep(SERVER_END_POLL).await;
         }
@@ -396,13 +516,13 @@ impl LocalImages {
             if dir.is_served() {
                 servers.forget_image(&dir);
             }
-            dirs.remove(&dir)
+            let freed = measure_own_part(&dir.0);
+            dirs.remove(&dir).map(|()| freed)
         };
-        tasks::spawn_blocking(evict).await??;
+        let freed = tasks::spawn_blocking(evict).await??;
         self.keys.lock().remove(derive_image_key(tree));
-        self.room.disk.note_freed_space();
         tracing::info!(image = %tree, "evicted an unused image");
-        Ok(())
+        Ok(freed)
     }
 
     /// Forgets the images that are not on the disk, and that no task is making.

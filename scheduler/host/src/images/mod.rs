@@ -15,6 +15,7 @@ pub(crate) mod records;
 mod room;
 mod served;
 pub(crate) mod setup;
+pub(crate) mod space;
 mod trial;
 
 use std::path::PathBuf;

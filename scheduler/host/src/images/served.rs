@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tidepool_basics::tasks;
-use tidepool_fs::ext4::BaseFile;
+use tidepool_fs::ext4::{BaseFile, PIECE_BYTES};
 use tidepool_proto::TreeId;
 
 use crate::disks::loop_device::LoopDevice;
@@ -20,6 +20,8 @@ use crate::disks::supplier::{Base, ImageBase, Supplier};
 use crate::error::{Context, Result};
 use crate::images::dirs::{ImageDir, Mark};
 use crate::images::held_chunks::{HeldChunks, HeldFirst};
+use crate::images::room::Space;
+use crate::images::space::{ImageSpace, ImageSpaces};
 use crate::store::first_reads::{FirstReads, Subject};
 use crate::store::history::restore_error;
 use crate::store::transfer::Store;
@@ -34,6 +36,7 @@ pub(super) struct ImageServers {
     store: Store,
     supplier: Arc<Supplier>,
     held: Arc<HeldChunks>,
+    spaces: Arc<ImageSpaces>,
     wants_all: bool,
 }
 
@@ -41,6 +44,7 @@ pub(super) struct ImageServers {
 struct ServedImage {
     servers: ImageServers,
     dir: ImageDir,
+    space: Arc<ImageSpace>,
 }
 
 /// Removes the directory of a server when it is dropped, if the server has ended.
@@ -71,11 +75,17 @@ fn open_base(dir: &ImageDir) -> Result<BaseFile> {
 }
 
 impl ImageServers {
-    pub(super) fn new(store: Store, supplier: Arc<Supplier>, wants_all: bool) -> Self {
+    pub(super) fn new(
+        store: Store,
+        supplier: Arc<Supplier>,
+        spaces: Arc<ImageSpaces>,
+        wants_all: bool,
+    ) -> Self {
         Self {
             held: Arc::new(HeldChunks::new(store.key.clone())),
             store,
             supplier,
+            spaces,
             wants_all,
         }
     }
@@ -110,7 +120,7 @@ impl ImageServers {
     ) -> Result<(LoopDevice, Option<PathBuf>)> {
         // A start must fail before a program reads what the store has lost.
         if !dir.has(Mark::Complete) && self.supplier.suspects_base(&open_base(dir)?) {
-            self.fetch_all(dir)?;
+            self.fetch_all(tree, dir)?;
         }
         if dir.has(Mark::Complete) {
             let device = LoopDevice::attach_image(&dir.erofs());
@@ -126,19 +136,26 @@ impl ImageServers {
 
     fn supply(&self, tree: TreeId, dir: &ImageDir, disk: ServedDisk, own: ServerDir) -> Result<()> {
         let reads = FirstReads::new(self.store.clone(), Subject::ServedImage, tree);
-        let base = Base::for_image(disk.open_base()?, reads, self.describe(dir));
+        let (file, image) = (disk.open_base()?, self.describe(tree, dir));
+        if self.wants_all {
+            image.plan_rest(&file)?;
+        }
+        let base = Base::for_image(file, reads, image);
         self.supplier.supply(disk, base, own)
     }
 
-    fn describe(&self, dir: &ImageDir) -> ServedImage {
-        let (servers, dir) = (self.clone(), dir.clone());
-        ServedImage { servers, dir }
+    fn describe(&self, tree: TreeId, dir: &ImageDir) -> ServedImage {
+        ServedImage {
+            servers: self.clone(),
+            dir: dir.clone(),
+            space: self.spaces.find(tree, dir),
+        }
     }
 
-    pub(super) fn fetch_all(&self, dir: &ImageDir) -> Result<()> {
-        let (base, image) = (open_base(dir)?, self.describe(dir));
-        let missing = base.list_missing(0..u64::MAX).context("reading an image")?;
-        for pieces in missing.chunks(BATCH_PIECES) {
+    pub(super) fn fetch_all(&self, tree: TreeId, dir: &ImageDir) -> Result<()> {
+        let (base, image) = (open_base(dir)?, self.describe(tree, dir));
+        for pieces in image.plan_rest(&base)?.chunks(BATCH_PIECES) {
+            image.promise_rest()?;
             image.fetch_pieces(&base, pieces)?;
         }
         image.note_complete();
@@ -166,13 +183,41 @@ fn start_server(image: &ImageDir, server: &Path) -> io::Result<(ServedDisk, Loop
     Ok((disk, device))
 }
 
+fn measure_pieces(count: usize) -> Space {
+    Space::of_bytes(count as u64 * PIECE_BYTES)
+}
+
+impl ServedImage {
+    /// Lists the missing pieces, and lets the image's promise be for those.
+    fn plan_rest(&self, base: &BaseFile) -> Result<Vec<u64>> {
+        let missing = base.list_missing(0..u64::MAX).context("reading an image")?;
+        self.space.set_missing(measure_pieces(missing.len()));
+        Ok(missing)
+    }
+}
+
 impl ImageBase for ServedImage {
     fn fetch_pieces(&self, base: &BaseFile, pieces: &[u64]) -> Result<()> {
+        let mut missing = Vec::new();
+        for run in pieces.chunk_by(|a, b| a + 1 == *b) {
+            let run = run[0]..run[0].saturating_add(run.len() as u64);
+            missing.extend(base.list_missing(run).context("reading an image")?);
+        }
         let (held, store) = (&*self.servers.held, self.servers.store.fetcher());
-        let chunks =
-            base.fetch_whole_chunks(pieces.iter().copied(), &mut HeldFirst { held, store });
-        held.note_chunks(&self.dir.erofs(), &chunks.map_err(|e| restore_error(&e))?);
+        let chunks = self.space.write(measure_pieces(missing.len()), || {
+            let chunks = base.fetch_whole_chunks(missing, &mut HeldFirst { held, store });
+            chunks.map_err(|e| restore_error(&e))
+        })?;
+        held.note_chunks(&self.dir.erofs(), &chunks);
         Ok(())
+    }
+
+    fn promise_rest(&self) -> Result<()> {
+        self.space.promise_rest()
+    }
+
+    fn mask_readers(&self) -> bool {
+        self.space.mask_readers()
     }
 
     fn wants_all(&self) -> bool {
@@ -180,6 +225,7 @@ impl ImageBase for ServedImage {
     }
 
     fn note_complete(&self) {
+        self.space.set_missing(Space::default());
         // Without the mark, the next start only has a server again.
         if self.dir.mark(Mark::Complete).is_ok() {
             self.dir.sync_later();

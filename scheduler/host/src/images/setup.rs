@@ -37,14 +37,10 @@ pub(crate) fn open_images(
         store: uncached,
         dirs,
         form,
+        is_on_demand: fetch == ImageFetch::Used && form.is_lazy(),
     };
-    let room = ImageRoom {
-        images: state.images(),
-        disk: disks.space.clone(),
-        has_own_volume: state.has_image_volume,
-        coming: Default::default(),
-    };
-    let local = LocalImages::new(builder, room, disks.computed.supplier.clone(), fetch);
+    let room = ImageRoom::new(state.images(), disks.space.clone(), state.has_image_volume);
+    let local = LocalImages::new(builder, room, disks.computed.supplier.clone());
     let downloads = state.root().join("downloads");
     Ok(Images::new(
         store.clone(),

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use tidepool_basics::tasks;
 use tidepool_fs::TreeIndex;
 use tidepool_fs::dump_tree::DumpTree;
-use tidepool_fs::erofs::{ImageTree, write_whole};
+use tidepool_fs::erofs::{ImageTree, measure_contents, measure_metadata, write_whole};
 use tidepool_proto::manifest::{Manifest, ProcessImage};
 use tidepool_proto::recipe::Recipe;
 use tidepool_proto::{ErrorKind, SandboxId, TreeId};
@@ -237,10 +237,9 @@ impl StagedVm {
 fn write_image(host: &VmHost, image: TreeId, dir: &Path) -> Result<()> {
     let (file, mut source) = (create_file(&dir.join(IMAGE), 0)?, host.store.fetcher());
     let tree = ImageTree::load(image, &mut source).map_err(|e| restore_error(&e))?;
-    let _space = host
-        .disks
-        .space
-        .promise(tree.count_content_bytes(), "the image")?;
+    let sizes = measure_contents(&tree, &mut source).map_err(|e| restore_error(&e))?;
+    let bytes = measure_metadata(&tree) + sizes.iter().sum::<u64>();
+    let _space = host.disks.space.promise_image(bytes)?;
     write_whole(&tree, &file, &mut source).map_err(|e| restore_error(&e))?;
     let padded = file
         .metadata()

@@ -93,8 +93,9 @@ impl Workspace {
         Ok(layers)
     }
 
-    /// Fails if its disk has lost writes.
+    /// Fails if its disk has lost writes, or a read of its image has found no room.
     pub(super) fn probe(&self) -> Result<()> {
+        self.image.check_reads()?;
         probe_disk(&self.dir.0, "the build")
     }
 

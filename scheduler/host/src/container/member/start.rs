@@ -41,8 +41,9 @@ impl MemberStarter<'_> {
         let created = match self.host.take_spare(self.launch).await? {
             Some(created) => created,
             None => {
-                let (layers, _image) = self.prepare_layers(report).await?;
-                runtime.create(name, spec, &layers, init_key).await?
+                let (layers, image) = self.prepare_layers(report).await?;
+                let created = runtime.create(name, spec, &layers, init_key).await;
+                created.map_err(|e| image.explain_failure(e.into()))?
             }
         };
         // The kernel mounts a new `/proc` in a nested namespace only if nothing covers the old one.
@@ -74,14 +75,14 @@ impl MemberStarter<'_> {
         report.progress("restoring processes", 0, None);
         let host = self.host;
         let PlannedMember { name, spec, .. } = &self.member;
-        let (layers, _image) = self.prepare_layers(report).await?;
+        let (layers, image) = self.prepare_layers(report).await?;
         let lazy = images.lazy.as_ref();
         let lazy = lazy.map(|lazy| host.describe_lazy_restore(lazy, spec, self.launch.is_new_fork));
         let dir = images.dir.path();
         let created = (host.runtime.restore_frozen(name, spec, &layers, &dir, lazy)).await;
         images.dir.probe()?;
-        let created =
-            created.map_err(|e| explain_differences(e.into(), dumped_on, &host.compat))?;
+        let created = created.map_err(|e| explain_differences(e.into(), dumped_on, &host.compat));
+        let created = created.map_err(|e| image.explain_failure(e))?;
         if let Some(lazy) = &images.lazy {
             (host.memory.page_servers).add(name.clone(), lazy.packs.clone());
         }

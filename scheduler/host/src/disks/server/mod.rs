@@ -29,7 +29,7 @@ use rustix::fs::{FlockOperation, flock};
 
 pub(crate) use self::fuse::mount_file;
 use self::requests::Server;
-pub(super) use self::requests::{LOST, SOCKET};
+pub(super) use self::requests::{LOST, NO_ROOM, SOCKET};
 use self::sectors::Sectors;
 use self::shared_memory::SharedMemory;
 

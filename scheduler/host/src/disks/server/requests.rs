@@ -1,6 +1,7 @@
 //! The threads of a disk server. Each begins with the requests that its predecessor has left.
 //!
-//! No single request fails: it waits, or its error ends the whole disk, which the daemon notices.
+//! A request waits, or its error ends the whole disk, which the daemon notices. Only a read of an
+//! image fails alone, once the daemon has masked its sandboxes for a lack of space.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
@@ -14,7 +15,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::fuse::{MAX_BYTES, Request, decode_request, encode_written};
 use super::sectors::Sectors;
-use super::shared_memory::{SharedMemory, Slot};
+use super::shared_memory::{ParkedRead, SharedMemory, Slot};
 use super::users::ImageUsers;
 use crate::disks::sandbox_disk::{BASE, DEVICE_LINK, Disk};
 use crate::fuse::{OPCODE_BYTE, respond};
@@ -23,6 +24,8 @@ use crate::fuse::{OPCODE_BYTE, respond};
 pub(in crate::disks) const SOCKET: &str = "disk.sock";
 /// The daemon's response if the store has lost one. Otherwise it just closes the connection.
 pub(in crate::disks) const LOST: u8 = b'!';
+/// The daemon's response if an image has no space for the pieces.
+pub(in crate::disks) const NO_ROOM: u8 = b'-';
 const PAUSE: Duration = Duration::from_millis(100);
 /// A disk is given up after so many pauses without a mount.
 const UNMOUNTED_PAUSES: u32 = 10;
@@ -170,7 +173,7 @@ impl Server {
 
     /// Responds where it can. Asks the daemon for the pieces of the other reads, and returns those.
     fn retry_parked(&self, asked: &[u64], buffer: &mut [u8]) -> io::Result<Vec<u64>> {
-        let mut all = Vec::new();
+        let (mut all, mut waiting) = (Vec::new(), Vec::new());
         for entry in &self.memory.state.parked {
             let id = entry.id.load(SeqCst);
             if id != 0 {
@@ -178,6 +181,8 @@ impl Server {
                     self.try_read(id, entry.start.load(SeqCst)..entry.end.load(SeqCst), buffer)?;
                 if missing.is_empty() {
                     entry.id.store(0, SeqCst);
+                } else {
+                    waiting.push(entry);
                 }
                 all.extend(missing);
             }
@@ -188,15 +193,34 @@ impl Server {
             if all == asked {
                 self.pause()?;
             }
-            self.ask_daemon(&all)?;
+            match self.ask_daemon(&all)? {
+                Some(LOST) => {
+                    return Err(io::Error::other("the store has lost a part of its files"));
+                }
+                Some(NO_ROOM) => return self.fail_reads(&waiting, buffer).map(|()| Vec::new()),
+                _ => {}
+            }
         }
         Ok(all)
     }
 
-    /// Waits for the end of one attempt. A daemon that is away is no error.
-    fn ask_daemon(&self, pieces: &[u64]) -> io::Result<()> {
+    /// Fails the reads that still lack pieces.
+    fn fail_reads(&self, reads: &[&ParkedRead], buffer: &mut [u8]) -> io::Result<()> {
+        for entry in reads {
+            let id = entry.id.load(SeqCst);
+            let range = entry.start.load(SeqCst)..entry.end.load(SeqCst);
+            if !self.try_read(id, range, buffer)?.is_empty() {
+                respond(&self.device, id, libc::EIO, &[])?;
+            }
+            entry.id.store(0, SeqCst);
+        }
+        Ok(())
+    }
+
+    /// Returns the response at the end of one attempt. A daemon that is away is no error.
+    fn ask_daemon(&self, pieces: &[u64]) -> io::Result<Option<u8>> {
         let Ok(mut daemon) = UnixStream::connect(SOCKET) else {
-            return Ok(());
+            return Ok(None);
         };
         daemon.set_read_timeout(Some(PAUSE))?;
         let _ = daemon.write_all((serde_json::to_string(pieces)? + "\n").as_bytes());
@@ -207,10 +231,7 @@ impl Server {
         {
             self.require_use()?;
         }
-        if response == [LOST] {
-            return Err(io::Error::other("the store has lost a part of its files"));
-        }
-        Ok(())
+        Ok(Some(response[0]).filter(|byte| *byte != 0))
     }
 
     fn pause(&self) -> io::Result<()> {

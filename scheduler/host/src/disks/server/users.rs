@@ -1,8 +1,8 @@
 //! Tells the server of an image whether a container still has that image. `requests.rs` asks while
 //! a read waits.
 //!
-//! The last unmount of an image waits for the kernel's reads ahead, and no signal ends that wait. If
-//! the daemon unmounts, nobody can supply those reads, so the server has to give them up.
+//! The last unmount of an image waits for the kernel's reads ahead, and no signal ends that wait.
+//! If the daemon unmounts, nobody can supply those reads, so the server has to give them up.
 
 use std::fs;
 use std::io;

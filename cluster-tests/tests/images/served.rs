@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::Write;
 use std::path::PathBuf;
+use std::process::Command;
 
 use tidepool_cluster_tests::host::is_init;
 use tidepool_cluster_tests::output::{id_of, stdout_of};
@@ -18,6 +19,10 @@ const READER: &str = ": > /go; setsid sh -c 'while [ ! -s /go ]; do sleep 0.05; 
 
 /// Returns a fleet whose second host lacks the images `one` and `two`. They differ in a few bytes.
 fn start_stock_host() -> Fleet {
+    start_stock_host_with("used")
+}
+
+fn start_stock_host_with(fetch: &str) -> Fleet {
     let mut fleet = Fleet::new(1);
     let dir = tempfile::tempdir().unwrap();
     let (small, root) = (rootfs(), dir.path().join("root"));
@@ -33,7 +38,7 @@ fn start_stock_host() -> Fleet {
     let stock = fleet.host_mut(1);
     stock.stop();
     stock.add_option("--without-shortcut", "shared-contents");
-    stock.add_option("--image-fetch", "used");
+    stock.add_option("--image-fetch", fetch);
     stock.start();
     fleet
 }
@@ -166,6 +171,41 @@ fn sandbox_that_is_frozen_within_a_read_goes_on_when_the_store_is_back() {
     run_command("kill", &["-CONT", &store]);
     run(stock, "echo > /go");
     check_reader(stock);
+}
+
+#[test]
+fn complete_image_needs_no_server_for_a_new_sandbox() {
+    let fleet = start_stock_host_with("all");
+    let stock = fleet.host(1);
+    create(stock, "a", "one");
+    let image = list_dir(stock, "fs/images").remove(0);
+    wait_until("the image is complete", || image.join("complete").exists());
+    create(stock, "b", "one");
+    run(stock, CHECK);
+    stock.cli(["sandbox", "rm", "--forget", "a"]).json();
+    wait_until("the server ends", || list_image_servers(stock).is_empty());
+    stock.exec("b", CHECK);
+}
+
+#[test]
+fn server_gives_up_a_read_once_no_container_has_its_image() {
+    let mut fleet = start_stock_host();
+    let id = create(fleet.host(1), "a", "one");
+    run(fleet.host(1), READER);
+    let stock = fleet.host_mut(1);
+    stock.kill();
+    start_reader(stock, &id);
+    wait_for_blocked_read(stock, &id);
+    // The last unmount waits for the read, and no daemon supplies it.
+    stock.kill_sandbox(&id);
+    let mut unmount = Command::new("umount");
+    unmount.arg("-l").arg(stock.sandbox_dir(&id).join("merged"));
+    let mut unmount = unmount.spawn().unwrap();
+    wait_until("the unmount ends", || unmount.try_wait().unwrap().is_some());
+    wait_until("the server ends", || list_image_servers(stock).is_empty());
+    stock.start();
+    create(stock, "b", "one");
+    stock.exec("b", CHECK);
 }
 
 #[test]

@@ -512,6 +512,14 @@ mod tests {
         assert!(!text.contains("very_secret"), "{text}");
     }
 
+    /// The scripts of the tests set `TIDEPOOL_REGISTRIES`, which would override a file.
+    #[derive(Parser)]
+    #[command(mut_args = |option| option.env(None))]
+    struct WithoutVariables {
+        #[command(flatten)]
+        config: Config,
+    }
+
     #[test]
     fn empty_list_never_means_a_default_in_silence() {
         let command = Config::command();
@@ -521,9 +529,10 @@ mod tests {
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(&file, format!("{key} = []")).unwrap();
             let arguments = ["host".into(), "--config".into(), file.path().into()];
-            let parsed = parse_options::<Config>(arguments, &LIST_KEYS).unwrap();
-            let lends_nothing = parsed.options.lend_path == [PathBuf::from(NO_PATH)];
-            let is_closed = lends_nothing || parsed.options.registries.registries == ["none"];
+            let parsed = parse_options::<WithoutVariables>(arguments, &LIST_KEYS).unwrap();
+            let config = parsed.options.config;
+            let lends_nothing = config.lend_path == [PathBuf::from(NO_PATH)];
+            let is_closed = lends_nothing || config.registries.registries == ["none"];
             let has_default = option.get_help().unwrap().to_string().contains("[default");
             assert!(
                 !has_default || is_closed || !parsed.warnings.is_empty(),

@@ -507,6 +507,7 @@ impl Replication {
         let tls = peer_tls_config(&data.pki)?;
         let peers = Peers::new(data.identity.node, endpoint.clone(), tls, inbox);
         let transport = PeerTransport::new(
+            data.db.clone(),
             peers.clone(),
             bodies.clone(),
             driver.clone(),

@@ -3,7 +3,9 @@
 
 mod certificates;
 mod growth;
+mod hand_over;
 mod integrity;
+mod leaders;
 mod mending;
 mod moves;
 mod refounding;

@@ -55,7 +55,7 @@ fn offline(dir: &Path) -> Segments {
 }
 
 /// Flips a bit in the middle of a body.
-fn flip_bit(dir: &Path, body: &[u8]) {
+pub(crate) fn flip_bit(dir: &Path, body: &[u8]) {
     let path = dir.join("bodies/00000001.seg");
     let mut bytes = fs::read(&path).unwrap();
     let at = bytes.windows(body.len()).position(|w| w == body).unwrap();

@@ -37,6 +37,8 @@ pub enum Input {
     },
     /// The answer to [`Action::FetchPage`].
     PageFetched { fetch: FetchId, page: Page },
+    /// The answer to [`Action::HandOver`].
+    HandedOver { fetch: FetchId },
     /// A fetch failed. The core tries another source.
     FetchFailed { fetch: FetchId },
     /// The answer to [`Action::Sync`]: this batch and all earlier ones are durable.
@@ -109,6 +111,15 @@ pub enum Action {
         fetch: FetchId,
         source: NodeId,
         request: PageRequest,
+    },
+    /// This node's replica is about to be deleted. Make sure that the leader `to` can read each body
+    /// of the group that is whole here, unless the leader has collected that chunk by `up_to` or
+    /// later. Then answer with [`Input::HandedOver`] or [`Input::FetchFailed`].
+    HandOver {
+        fetch: FetchId,
+        to: NodeId,
+        group: GroupId,
+        up_to: LogIndex,
     },
     /// The replica was created or deleted, or its leader, members or ability to serve changed.
     /// Read the new status with [`crate::MultiRaft::status`].

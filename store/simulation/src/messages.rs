@@ -60,6 +60,15 @@ pub(crate) enum Packet {
     Repair {
         names: Vec<ChunkName>,
     },
+    /// A replica that has left its group offers its whole bodies to the leader.
+    HandOver {
+        fetch: ProcessFetch,
+        group: GroupId,
+        names: Vec<ChunkName>,
+    },
+    HandedOver {
+        fetch: ProcessFetch,
+    },
     /// The leader of the meta group asks for a node's view. The time names its survey.
     Survey {
         began: Duration,

@@ -47,10 +47,12 @@ pub enum Bug {
     MendWithoutSuccessor,
     /// A dead node is removed before other nodes have its replicas.
     RemoveBeforeCopy,
+    /// A replica that has left its group is deleted although the leader may lack a whole body.
+    DeleteBeforeHandOver,
 }
 
 impl Bug {
-    pub const ALL: [Bug; 20] = [
+    pub const ALL: [Bug; 21] = [
         Bug::AckBeforeFsync,
         Bug::AppendBeforeBodies,
         Bug::NoFence,
@@ -71,6 +73,7 @@ impl Bug {
         Bug::MendDuringUpgrade,
         Bug::MendWithoutSuccessor,
         Bug::RemoveBeforeCopy,
+        Bug::DeleteBeforeHandOver,
     ];
 }
 

@@ -167,6 +167,10 @@ async fn find_groups_on(
             continue;
         };
         for group in topology.groups {
+            // A replica that has left its group stays until it has handed its bodies over.
+            if group.here && member == node {
+                found.push(GroupId(group.group));
+            }
             // Only the leader knows the current members for certain.
             if group.here && group.leader == topology.node {
                 let id = GroupId(group.group);
@@ -180,6 +184,8 @@ async fn find_groups_on(
     // Every member has a replica of the meta group, even a drained one.
     found.retain(|g| *g != GroupId::META);
     found.extend(unknown);
+    found.sort_unstable();
+    found.dedup();
     Ok(found)
 }
 

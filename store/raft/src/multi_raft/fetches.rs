@@ -33,6 +33,7 @@ impl<D: Disk> MultiRaft<D> {
                         install.handle_bodies(gone);
                     }
                 }
+                FetchPurpose::HandOver(_) => {}
             }
         }
         self.resume_fetches(group)
@@ -76,6 +77,8 @@ impl<D: Disk> MultiRaft<D> {
                     install.handle_failed_fetch();
                 }
             }
+            // The leader's next answer about the membership starts another.
+            FetchPurpose::HandOver(_) => replica.hand_over = None,
         }
     }
 
@@ -156,7 +159,7 @@ impl<D: Disk> MultiRaft<D> {
         }));
     }
 
-    fn start_fetch(&mut self, purpose: FetchPurpose) -> FetchId {
+    pub(super) fn start_fetch(&mut self, purpose: FetchPurpose) -> FetchId {
         let fetch = self.fetches.add(purpose);
         if let Some(awaited) = self.awaited_fetch(purpose) {
             *awaited = Some(fetch);
@@ -166,7 +169,7 @@ impl<D: Disk> MultiRaft<D> {
 
     /// Returns the purpose of an answered fetch, unless nothing waits for it any more: its snapshot
     /// was replaced by another, or its replica was deleted. Pages of two views must never be mixed.
-    fn finish_fetch(&mut self, fetch: FetchId) -> Option<FetchPurpose> {
+    pub(super) fn finish_fetch(&mut self, fetch: FetchId) -> Option<FetchPurpose> {
         let purpose = self.fetches.remove(fetch)?;
         (*self.awaited_fetch(purpose)? == Some(fetch)).then_some(purpose)
     }
@@ -177,6 +180,7 @@ impl<D: Disk> MultiRaft<D> {
         Some(match purpose {
             FetchPurpose::Appends(_) => &mut replica.appends.fetch,
             FetchPurpose::Snapshot(_) => &mut replica.install.as_mut()?.fetch,
+            FetchPurpose::HandOver(_) => &mut replica.hand_over.as_mut()?.fetch,
         })
     }
 

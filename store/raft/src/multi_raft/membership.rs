@@ -7,14 +7,17 @@ use std::collections::BTreeSet;
 
 use raft::eraftpb::{ConfState, HardState, Message};
 use tidepool_proto::{GroupId, NodeId};
+use tidepool_store_state_machine::bugs::{Bug, is_armed};
 
+use super::pending_fetches::FetchPurpose;
 use super::{INITIAL_LOG_POSITION, MAX_LAG, MultiRaft, bootstrap};
 use crate::api::{Action, MultiRaftError, Rejection};
 use crate::disk::{Disk, DiskError, DiskOp};
 use crate::envelope::Body;
-use crate::ids::LogIndex;
+use crate::ids::{FetchId, LogIndex};
 use crate::members::Members as _;
 use crate::membership::{MemberStatus, MembershipStep, choose_successor, next_step};
+use crate::replica::{HandOver, Replica};
 
 /// A replica that hears no leader asks at this interval whether it is still a member.
 const LEADERLESS_TICKS: u32 = 50;
@@ -202,18 +205,50 @@ impl<D: Disk> MultiRaft<D> {
         }
     }
 
-    /// Deletes the replica of this node, which is not a member as of `index`.
+    /// Hands over and then deletes the replica of this node, which is not a member as of `index`.
     pub(super) fn handle_removal(
         &mut self,
+        leader: NodeId,
         group: GroupId,
         index: LogIndex,
     ) -> Result<(), MultiRaftError> {
         // If the own log is longer, its list of members may be newer than the sender's.
-        let replica = self.replicas.get(&group);
-        if replica.is_some_and(|r| r.raft.last_index() <= index && !r.raft.is_only_voter()) {
-            self.delete_replica(group)?;
+        let replica = self.replicas.get_mut(&group);
+        let is_removed = |r: &&mut Replica| r.raft.last_index() <= index && !r.raft.is_only_voter();
+        let Some(replica) = replica.filter(is_removed) else {
+            return Ok(());
+        };
+        match &replica.hand_over {
+            _ if is_armed(Bug::DeleteBeforeHandOver) => return self.delete_replica(group),
+            Some(running) if running.fetch.is_some() => return Ok(()),
+            // A node that has lost the lead meanwhile may have handed its own bodies over already.
+            Some(done) if done.leader == leader => return self.delete_replica(group),
+            _ => {}
         }
+        replica.hand_over = Some(HandOver {
+            leader,
+            fetch: None,
+        });
+        let fetch = self.start_fetch(FetchPurpose::HandOver(group));
+        self.outputs.push(Action::HandOver {
+            fetch,
+            to: leader,
+            group,
+            up_to: index,
+        });
         Ok(())
+    }
+
+    /// Asks the node that has got the bodies whether it still leads without this node.
+    pub(super) fn finish_hand_over(&mut self, fetch: FetchId) {
+        if let Some(FetchPurpose::HandOver(group)) = self.finish_fetch(fetch)
+            && let Some(replica) = self.replicas.get_mut(&group)
+            && let Some(done) = &mut replica.hand_over
+        {
+            done.fetch = None;
+            let last = replica.raft.last_index().0;
+            self.outputs.send(done.leader, group, Body::Member { last });
+        }
     }
 }
 

@@ -36,7 +36,7 @@ impl<D: Disk> MultiRaft<D> {
                 self.answer_membership(from, group, LogIndex(last));
                 Ok(())
             }
-            Body::NotMember { index } => self.handle_removal(group, LogIndex(index)),
+            Body::NotMember { index } => self.handle_removal(from, group, LogIndex(index)),
             Body::NoRoom => Ok(()),
         }
     }
@@ -69,6 +69,7 @@ impl<D: Disk> MultiRaft<D> {
         // Only a leader resets the count: others answer a removed replica's vote requests forever.
         if is_from_leader {
             replica.ticks_without_leader = 0;
+            replica.hand_over = None;
         }
         match message.msg_type() {
             // Others may count on the log that a recreated replica has forgotten. A removed

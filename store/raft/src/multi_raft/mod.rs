@@ -221,6 +221,7 @@ impl<D: Disk> MultiRaft<D> {
             Input::Read { group, token } => self.start_read(group, token),
             Input::BodiesFetched { fetch, gone } => self.handle_bodies(fetch, gone)?,
             Input::PageFetched { fetch, page } => self.handle_page(fetch, page)?,
+            Input::HandedOver { fetch } => self.finish_hand_over(fetch),
             Input::FetchFailed { fetch } => self.handle_failed_fetch(fetch),
             Input::Synced(batch) => self.durable = self.durable.max(batch),
             Input::Room(has_space) => {

@@ -15,11 +15,13 @@ pub(crate) enum FetchPurpose {
     Appends(GroupId),
     /// Pages or bodies of a raft snapshot.
     Snapshot(GroupId),
+    /// The check of the leader's bodies before this node deletes its own.
+    HandOver(GroupId),
 }
 
 impl FetchPurpose {
     pub(crate) fn group(self) -> GroupId {
-        let (Self::Appends(group) | Self::Snapshot(group)) = self;
+        let (Self::Appends(group) | Self::Snapshot(group) | Self::HandOver(group)) = self;
         group
     }
 }

@@ -14,7 +14,7 @@ use tidepool_proto::NodeId;
 
 use crate::api::MultiRaftError;
 use crate::disk::LoadedLog;
-use crate::ids::LogIndex;
+use crate::ids::{FetchId, LogIndex};
 
 pub(crate) use pending_appends::{AppendStep, PendingAppends, find_brought_bodies};
 pub use raft_group::LogBounds;
@@ -27,7 +27,15 @@ pub(crate) struct Replica {
     pub(crate) install: Option<SnapshotInstall>,
     /// Ticks since a leader was last heard.
     pub(crate) ticks_without_leader: u32,
+    pub(crate) hand_over: Option<HandOver>,
     reported: ReportedStatus,
+}
+
+/// A replica that is no member any more gives the leader the bodies that the leader cannot read.
+pub(crate) struct HandOver {
+    pub(crate) leader: NodeId,
+    /// `None` once the leader has them all.
+    pub(crate) fetch: Option<FetchId>,
 }
 
 /// The status that the caller was last told of by [`crate::Action::Changed`].
@@ -49,6 +57,7 @@ impl Replica {
             appends: PendingAppends::default(),
             install: None,
             ticks_without_leader: 0,
+            hand_over: None,
             reported: ReportedStatus::default(),
         })
     }

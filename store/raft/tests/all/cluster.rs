@@ -278,6 +278,12 @@ impl Cluster {
                 }
                 _ => self.input(node, Input::FetchFailed { fetch }),
             },
+            Action::HandOver { fetch, to, .. } => {
+                if self.broken_links.contains(&(node, to.0)) || !self.nodes.contains_key(&to.0) {
+                    return self.input(node, Input::FetchFailed { fetch });
+                }
+                self.input(node, Input::HandedOver { fetch });
+            }
             Action::Changed { .. } => {}
         }
     }

@@ -147,6 +147,7 @@ impl SimClient {
             .iter()
             .filter(|(g, _)| **g != GroupId::META);
         shards.any(|(_, members)| members.contains(&node))
+            || directory.shard_holders.contains(&node)
     }
 
     async fn set_node_state(&self, node: NodeId, state: NodeState) -> RequestResult<()> {

@@ -91,6 +91,8 @@ pub(crate) struct Directory {
     pub(crate) leaders: BTreeMap<GroupId, NodeId>,
     /// The members of each group, in any node's view, without the meta group's learners.
     pub(crate) members: BTreeMap<GroupId, Vec<NodeId>>,
+    /// The nodes that have a replica of any shard, even one that has left its group.
+    pub(crate) shard_holders: Vec<NodeId>,
 }
 
 /// The parts of a world that its clients share.

@@ -344,6 +344,17 @@ impl Node {
                 self.send(source, packet);
                 self.output.push(Outbound::FetchTimer(fetch));
             }
+            Action::HandOver {
+                fetch, to, group, ..
+            } => {
+                let packet = Packet::HandOver {
+                    fetch: self.tag_fetch_with_run(fetch),
+                    group,
+                    names: self.list_whole_bodies(group),
+                };
+                self.send(to, packet);
+                self.output.push(Outbound::FetchTimer(fetch));
+            }
             Action::Changed { group } => {
                 if let Some(status) = self.raft.status(group).filter(|s| s.leads) {
                     let mut checker = self.env.checker.borrow_mut();

@@ -73,8 +73,24 @@ impl Node {
                 let fetch = fetch.id;
                 self.raft.handle(now_ms, Input::FetchFailed { fetch })?;
             }
+            Packet::HandOver {
+                fetch,
+                group,
+                names,
+            } => {
+                if self.take_bodies_over(group, names) {
+                    self.send(from, Packet::HandedOver { fetch });
+                }
+            }
+            Packet::HandedOver { fetch } if fetch.run == self.run => {
+                let fetch = fetch.id;
+                self.raft.handle(now_ms, Input::HandedOver { fetch })?;
+            }
             // Replies to an earlier run of the process.
-            Packet::Bodies { .. } | Packet::Page { .. } | Packet::NoPage { .. } => {}
+            Packet::Bodies { .. }
+            | Packet::Page { .. }
+            | Packet::NoPage { .. }
+            | Packet::HandedOver { .. } => {}
             Packet::FetchRepair { names } => self.send_repair(from, names),
             Packet::Repair { names } => self.repair_bodies(names),
             Packet::Survey { began } => {

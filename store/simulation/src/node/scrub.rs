@@ -47,6 +47,26 @@ impl Node {
         missing
     }
 
+    /// Lists the chunks of a group that have a row and a whole body here.
+    pub(super) fn list_whole_bodies(&mut self, group: GroupId) -> Vec<ChunkName> {
+        let disk = self.raft.disk_mut();
+        let has_row = |name: &ChunkName| matches!(disk.get(group, &keys::chunk(name)), Ok(Some(_)));
+        let mut names = Vec::from_iter(disk.body_names().copied().filter(has_row));
+        names.retain(|name| disk.read_body(name) == Some(Body::Whole));
+        names
+    }
+
+    /// Stores the offered bodies that this node needs and cannot read. Returns whether it has all.
+    pub(super) fn take_bodies_over(&mut self, group: GroupId, names: Vec<ChunkName>) -> bool {
+        let disk = self.raft.disk_mut();
+        disk.replica(group).is_some()
+            && names.into_iter().all(|name| {
+                matches!(disk.get(group, &keys::chunk(&name)), Ok(None))
+                    || disk.read_body(&name) == Some(Body::Whole)
+                    || disk.put_body(name).is_ok()
+            })
+    }
+
     pub(super) fn send_repair(&mut self, to: NodeId, names: Vec<ChunkName>) {
         let disk = self.raft.disk_mut();
         let is_whole = |n: &ChunkName| disk.read_body(n) == Some(Body::Whole);

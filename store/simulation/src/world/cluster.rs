@@ -77,6 +77,16 @@ impl Cluster {
             .collect()
     }
 
+    /// Lists the nodes that still have a replica of any shard, as `node remove` sees them.
+    pub(super) fn list_shard_holders(&self) -> Vec<NodeId> {
+        let has_shard = |disk: &SimDisk| {
+            let mut replicas = disk.replicas();
+            replicas.any(|(group, r)| group != GroupId::META && r.members.is_some())
+        };
+        let holders = self.member_disks().filter(|(_, disk)| has_shard(disk));
+        holders.map(|(id, _)| id).collect()
+    }
+
     /// Finds a chunk that a checkpoint needs and of which no node has a whole body.
     pub(super) fn find_lost_chunk(&self) -> Option<ChunkName> {
         let checker = self.node_env.checker.borrow();
@@ -122,14 +132,42 @@ impl Cluster {
         groups.map(count).min().unwrap_or(0)
     }
 
-    /// Whether two whole copies of a chunk remain without a node's, also after the present moves.
+    /// Whether two other members have a chunk whole.
     pub(super) fn can_damage(&self, node: NodeId, name: &ChunkName) -> bool {
-        let cluster = self.node_env.checker.borrow().cluster();
+        self.count_copies(name, |_, id| id != node) >= 2
+    }
+
+    /// Lists the chunks that two members outside their group's target have whole, each with the
+    /// nodes of that target that have a body.
+    pub(super) fn list_chunks_of_leavers(&self) -> Vec<(ChunkName, Vec<NodeId>)> {
+        let checker = self.node_env.checker.borrow();
+        let (cluster, map) = (checker.cluster(), checker.shard_map());
         let targets = Vec::from_iter(cluster.iter().flat_map(placement::targets));
-        let stays = |group: GroupId, id| {
-            (targets.get(group.0 as usize)).is_some_and(|target| target.voters.contains(&id))
+        let list_stayers = |group: GroupId| {
+            (targets.get(group.0 as usize)).map_or(&[][..], |target| &target.voters)
         };
-        self.count_copies(name, |group, id| id != node && stays(group, id)) >= 2
+        let leaves = |group, id| !list_stayers(group).contains(&id);
+        let has_leavers = |group: &GroupId| {
+            let members = self
+                .machines
+                .keys()
+                .filter(|id| checker.mending.is_member(*group, **id));
+            members.filter(|id| leaves(*group, **id)).count() >= 2
+        };
+        let moving = Vec::from_iter(map.shard_groups().filter(has_leavers));
+        let is_exposed = |name: &ChunkName| {
+            moving.contains(&map.of_chunk(name)) && self.count_copies(name, leaves) >= 2
+        };
+        let add_stayers = |name: ChunkName| {
+            let stayers = list_stayers(map.of_chunk(&name));
+            let holders = self
+                .member_disks()
+                .filter(|(_, disk)| disk.body(&name).is_some());
+            let ids = holders.map(|(id, _)| id);
+            (name, ids.filter(|id| stayers.contains(id)).collect())
+        };
+        let exposed = checker.recorded_chunks().copied().filter(is_exposed);
+        exposed.map(add_stayers).collect()
     }
 
     /// Whether the cluster can survive the loss of a node: each present or coming list of voters

@@ -22,6 +22,9 @@ impl World {
         }
         let delay_us = self.rng.between(100, self.faults.max_interval_ms) * 1000;
         self.schedule_in(delay_us, Event::InjectFault);
+        if self.faults.selected.contains(&Fault::BitRot) {
+            self.damage_behind_leavers();
+        }
         let Some(fault) = self.rng.pick(&self.faults.selected).copied() else {
             return;
         };
@@ -282,6 +285,18 @@ impl World {
         };
         if self.cluster.can_damage(node, &name) {
             self.change_disk(node, |disk| disk.damage_body(&name));
+        }
+    }
+
+    /// Damages the copies that stay of each chunk that two leaving members have whole. Chance alone
+    /// would hardly ever meet that moment.
+    fn damage_behind_leavers(&mut self) {
+        for (name, stayers) in self.cluster.list_chunks_of_leavers() {
+            for node in stayers {
+                if self.cluster.can_damage(node, &name) {
+                    self.change_disk(node, |disk| disk.damage_body(&name));
+                }
+            }
         }
     }
 }

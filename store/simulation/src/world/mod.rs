@@ -162,6 +162,7 @@ impl World {
         let mut directory = self.client_env.directory.borrow_mut();
         directory.nodes = self.cluster.list_nodes();
         directory.members = self.cluster.list_members();
+        directory.shard_holders = self.cluster.list_shard_holders();
         if let Some(name) = self.cluster.find_lost_chunk() {
             let copies = self.cluster.describe_copies(&name);
             self.report_violation(format!("no node has chunk {name} whole any more: {copies}"));

@@ -166,6 +166,10 @@ impl DriverHandle {
         self.send(Input::Raft(RaftInput::PageFetched { fetch, page }));
     }
 
+    pub(crate) fn report_hand_over(&self, fetch: FetchId) {
+        self.send(Input::Raft(RaftInput::HandedOver { fetch }));
+    }
+
     pub(crate) fn report_failed_fetch(&self, fetch: FetchId) {
         self.send(Input::Raft(RaftInput::FetchFailed { fetch }));
     }

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use tidepool_proto::{GroupId, NodeId};
 use tidepool_store_raft::{
     Action, BatchNo, BodyFetch, CallToken, Disk as _, DiskError, Envelope, FetchId,
-    Input as RaftInput, MultiRaft, Page, PageRequest, TICK_MS,
+    Input as RaftInput, LogIndex, MultiRaft, Page, PageRequest, TICK_MS,
 };
 use tidepool_store_state_machine::Reply;
 use tokio::sync::{oneshot, watch};
@@ -53,6 +53,8 @@ pub(crate) trait Transport: Send {
     fn fetch_bodies(&self, fetch: BodyFetch);
     /// Fetches a page of a raft snapshot, then reports to the driver.
     fn fetch_page(&self, fetch: FetchId, source: NodeId, request: PageRequest);
+    /// Gives a leader the bodies of a group that it cannot read, then reports to the driver.
+    fn hand_over(&self, fetch: FetchId, to: NodeId, group: GroupId, up_to: LogIndex);
 }
 
 /// The reason why a driver stopped by itself, once there is one.
@@ -348,6 +350,12 @@ impl<T: Transport + 'static> Driver<T> {
                     source,
                     request,
                 } => self.transport.fetch_page(fetch, source, request),
+                Action::HandOver {
+                    fetch,
+                    to,
+                    group,
+                    up_to,
+                } => self.transport.hand_over(fetch, to, group, up_to),
                 Action::Changed { .. } => status_changed = true,
             }
         }

@@ -88,8 +88,8 @@ impl PeerInbox {
         })?;
         match request.query {
             Some(PeerQuery::Bodies(request)) => {
-                let (db, store) = (self.db.clone(), self.bodies.store.clone());
-                let answer = tasks::spawn_blocking(move || answer_bodies(&db, &*store, &request))
+                let (db, local) = (self.db.clone(), self.bodies.clone());
+                let answer = tasks::spawn_blocking(move || answer_bodies(&db, &local, &request))
                     .await
                     .map_err(|e| e.to_string())??;
                 Ok(answer.encode_to_vec().into())

@@ -6,6 +6,7 @@
 
 mod connections;
 mod dial;
+mod hand_over;
 mod inbox;
 mod messages;
 mod push;

@@ -14,13 +14,13 @@ use tidepool_store_state_machine::keys;
 use super::Peers;
 use super::messages::{BodiesAnswer, BodiesRequest, PeerQuery, PeerRequest};
 use crate::replication::raft_log;
-use crate::storage::bodies::BodyStore;
+use crate::storage::bodies::LocalBodies;
 use crate::storage::db::{Db, DbError};
 
 /// Answers a request with as many bodies as fit.
 pub(super) fn answer_bodies(
     db: &Db,
-    store: &dyn BodyStore,
+    local: &LocalBodies,
     request: &BodiesRequest,
 ) -> Result<BodiesAnswer, String> {
     let names = split_names(&request.names).map_err(|e| e.to_string())?;
@@ -41,7 +41,7 @@ pub(super) fn answer_bodies(
             break;
         }
         covered += 1;
-        match store.get(name) {
+        match local.store.get(name) {
             Ok(Some(body)) => {
                 bytes += body.len();
                 found.push(*name);
@@ -53,8 +53,10 @@ pub(super) fn answer_bodies(
                     gone.push(*name);
                 }
             }
-            // Damaged or not here yet. Another node may have it.
-            Ok(None) | Err(DbError::Corruption(_)) => {}
+            // Not here yet. Another node may have it.
+            Ok(None) => {}
+            // The note lets a push or an upload replace it.
+            Err(DbError::Corruption(_)) => local.damaged.add(*name),
             Err(e) => return Err(e.to_string()),
         }
     }

@@ -10,19 +10,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use tidepool_proto::wire::MAX_NAMES;
-use tidepool_proto::{ChunkName, NodeId};
+use tidepool_proto::{ChunkName, GroupId, NodeId};
 use tidepool_store_raft::{
-    BodyFetch, Envelope, FetchId, GroupStatus, Members as _, Page, PageRequest,
+    BodyFetch, Envelope, FetchId, GroupStatus, LogIndex, Members as _, Page, PageRequest,
 };
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::hand_over::HandOver;
 use super::messages::{PeerQuery, PeerRequest};
 use super::requests::request_bodies;
 use super::{IncomingPushes, Peers};
 use crate::replication::driver::{DriverHandle, Transport};
 use crate::stats::Counters;
 use crate::storage::bodies::{LocalBodies, PeerBodies};
+use crate::storage::db::Db;
 use crate::storage::shard_map::SharedShardMap;
 
 /// Limit of concurrent fetches. Each one holds a little more than
@@ -34,6 +36,7 @@ const PUSH_WAIT: Duration = Duration::from_secs(2);
 /// The driver's [`Transport`]. Clones share it.
 #[derive(Clone)]
 pub(crate) struct PeerTransport {
+    db: Db,
     peers: Peers,
     bodies: LocalBodies,
     driver: DriverHandle,
@@ -46,6 +49,7 @@ pub(crate) struct PeerTransport {
 impl PeerTransport {
     /// Spawns its tasks on the current runtime, which must outlive it.
     pub(crate) fn new(
+        db: Db,
         peers: Peers,
         bodies: LocalBodies,
         driver: DriverHandle,
@@ -53,6 +57,7 @@ impl PeerTransport {
         counters: Arc<Counters>,
     ) -> Self {
         Self {
+            db,
             peers,
             bodies,
             driver,
@@ -142,6 +147,27 @@ impl Transport for PeerTransport {
                     let source = source.0;
                     tracing::debug!(source, group, %why, "cannot fetch a raft snapshot page");
                     transport.driver.report_failed_fetch(fetch);
+                }
+            }
+        });
+    }
+
+    fn hand_over(&self, fetch: FetchId, to: NodeId, group: GroupId, up_to: LogIndex) {
+        let driver = self.driver.clone();
+        let hand_over = HandOver {
+            peers: self.peers.clone(),
+            db: self.db.clone(),
+            bodies: self.bodies.clone(),
+            leader: to,
+            group,
+            up_to,
+        };
+        self.runtime.spawn(async move {
+            match hand_over.run().await {
+                Ok(()) => driver.report_hand_over(fetch),
+                Err(why) => {
+                    tracing::warn!(%to, %group, %why, "cannot hand bodies over, keeping them");
+                    driver.report_failed_fetch(fetch);
                 }
             }
         });

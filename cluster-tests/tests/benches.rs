@@ -209,7 +209,11 @@ fn month_bench_compares_two_clusters_and_runs_episodes_on_a_small_disk() {
 #[test]
 fn soak_bench_writes_and_follows_the_disks() {
     let options = "--turns=6 --file=1 --kills=0 --certificate-lifetime=1h";
-    run_bench("soak", options, "turns disk_peak_ratio rss_mib");
+    run_bench(
+        "soak",
+        options,
+        "turns stopped_sandboxes disk_peak_ratio rss_mib",
+    );
 }
 
 #[test]

@@ -1,9 +1,10 @@
 //! `tidepool-soak-bench`: three hosts on small disks write many times their capacity under an
 //! automatic rule, while machines die and certificates expire.
 //!
-//! [`writer`] is the work, and knows which state is right. [`usage`] follows disks and memory. The
-//! only command of an operator replaces a machine.
+//! [`writer`] is the work, and knows which state is right. [`leavers`] adds stopped sandboxes, and
+//! [`usage`] follows disks and memory. The only command of an operator replaces a machine.
 
+mod leavers;
 mod usage;
 mod writer;
 
@@ -19,13 +20,16 @@ use tidepool_cluster_tests::Fleet;
 use tidepool_cluster_tests::figures::{ReportOptions, report_outcome, round};
 use tidepool_cluster_tests::signals::stop_on_signals;
 
+use crate::leavers::Leavers;
 use crate::usage::Usage;
 use crate::writer::{Entrances, Tally, Writer};
 
 static STOP: AtomicBool = AtomicBool::new(false);
 
 const HOSTS: usize = 3;
-const RULE: &str = "keep-last=2,expire-turns=1m";
+const RULE: &str = "keep-last=2,expire-turns=1m,expire-stopped=10s";
+/// With these, the stopped sandboxes alone write more than the capacity.
+const TURNS_PER_LEAVER: u64 = 8;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Disk and memory have levelled off if they grow no more than this.
 const MAX_GROWTH: f64 = 1.25;
@@ -87,8 +91,17 @@ fn run(arguments: &Arguments) -> Result<bool> {
     let create = |i| Writer::create(fleet.host(i), i, arguments.file);
     let mut writers: Vec<Writer> = (0..HOSTS).map(create).collect();
     let (tally, usage, began) = (Tally::default(), Usage::new(&fleet), Instant::now());
+    let mut leavers = Leavers::new(arguments.file);
     let kills = std::thread::scope(|scope| {
         let _stop = StopOnDrop;
+        scope.spawn(|| {
+            while !STOP.load(Ordering::Relaxed) {
+                if leavers.begun * TURNS_PER_LEAVER <= tally.count_turns() {
+                    leavers.add_one(&entrances);
+                }
+                std::thread::sleep(SAMPLE_INTERVAL);
+            }
+        });
         for writer in &mut writers {
             scope.spawn(|| {
                 while !STOP.load(Ordering::Relaxed) {
@@ -120,6 +133,8 @@ fn run(arguments: &Arguments) -> Result<bool> {
         "lost_turns": counts.lost,
         "doubled_turns": counts.doubled,
         "damaged_turns": counts.damaged,
+        "stopped_sandboxes": leavers.stopped,
+        "expired_sandboxes": leavers.count_expired(&fleet.host(0).cli(["sandbox", "list"])),
         "written_ratio": round((counts.turns * arguments.file) as f64 / arguments.disk as f64),
         "disk_peak_ratio": round(levels.disk_peak),
         "disk_growth_ratio": round(levels.disk_growth),

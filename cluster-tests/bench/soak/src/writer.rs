@@ -43,7 +43,7 @@ impl Entrances {
 
     /// Runs the command line through a host. As a client with several hosts does, it asks host 0
     /// if that one is dead, or dies meanwhile.
-    fn run_cli(&self, host: usize, arguments: &[&str]) -> CommandOutput {
+    pub(crate) fn run_cli(&self, host: usize, arguments: &[&str]) -> CommandOutput {
         let before = self.read(host);
         let output = before.socket.as_ref().map(|socket| {
             let mut command = Command::new(program("tidepool"));

@@ -220,6 +220,10 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
     if version >= Version::V0_7 && !script.setup.is_mixed {
         add_trainers(&mut script, seed);
     }
+    if version >= Version::V0_8 && !script.setup.is_mixed {
+        let random = &mut Random::new(seed.rotate_left(24) ^ 116);
+        insert_operation(&mut script.steps, Operation::ExpireByRule, 10, random);
+    }
     let setup = &mut script.setup;
     if version >= Version::V0_6 && setup.store_nodes == 0 && seed % 3 == 1 {
         setup.host_options.push("--replace-node-after=2s".into());

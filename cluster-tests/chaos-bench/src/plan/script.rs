@@ -39,6 +39,7 @@ pub(crate) enum Version {
     V0_5,
     V0_6,
     V0_7,
+    V0_8,
 }
 
 impl Version {
@@ -49,7 +50,8 @@ impl Version {
             Some(4) => Self::V0_4,
             Some(5) => Self::V0_5,
             Some(6) => Self::V0_6,
-            _ => Self::V0_7,
+            Some(7) => Self::V0_7,
+            _ => Self::V0_8,
         }
     }
 }
@@ -104,6 +106,8 @@ pub(crate) enum Operation {
     Sleep,
     /// Renews a labelled sandbox for a while, and lets it and its fork expire.
     Expire,
+    /// Sets rules of a few seconds, and forks a resting group that has further images.
+    ExpireByRule,
     /// Raises limits of a sandbox, which must keep them from then on.
     Resize,
     ReadLog,

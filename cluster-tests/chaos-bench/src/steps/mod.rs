@@ -4,6 +4,7 @@ mod access;
 pub(crate) mod audit;
 mod e2b;
 mod egress;
+mod expiry;
 mod groups;
 mod history;
 pub(crate) mod hosts;
@@ -171,6 +172,7 @@ fn dispatch(
         Operation::Restore => lend(world, place, life::restore_sandbox),
         Operation::Sleep => lend(world, place, life::sleep_and_wake),
         Operation::Expire => lifetimes::let_expire(world),
+        Operation::ExpireByRule => expiry::expire_by_rule(world),
         Operation::Resize => lend(world, place, resize::resize_sandbox),
         Operation::ReadLog => lend(world, place, logs::read_last_output),
         Operation::ShareVolume => lend(world, place, volumes::share_volume),

@@ -3,11 +3,12 @@
 import { useRef, useState } from "preact/hooks";
 import { post, toApiError } from "../api/client";
 import { type Loaded, useLoad } from "../api/load";
-import type { Rule, RulePreview, SetRule } from "../api/types";
+import type { Rule, RuleList, RulePreview, SetRule } from "../api/types";
 import { Dialog } from "../shared/Dialog";
 import { count, formatBytes, formatNumber } from "../shared/format";
 import { Await, Card, Empty, Facts } from "../shared/parts";
 import { linkSandbox } from "../shared/route";
+import { describeExpiring, Expiring } from "./Expiring";
 import { RuleForm } from "./RuleForm";
 import {
   type Draft,
@@ -21,12 +22,18 @@ import {
 
 const RULES_PATH = "/v1/retention/rules";
 const RULES_MS = 5000;
+/** The list of the things that expire reads every sandbox. */
+const EXPIRING_MS = 30_000;
 
 type Trial = Loaded<RulePreview> & { request: SetRule };
 
 export function RetentionView() {
   const [changes, setChanges] = useState(0);
-  const rules = useLoad<{ rules: Rule[] }>(RULES_PATH, { everyMs: RULES_MS, version: changes });
+  const rules = useLoad<RuleList>(RULES_PATH, { everyMs: RULES_MS, version: changes });
+  const expiring = useLoad<RuleList>(`${RULES_PATH}?expiring=true`, {
+    everyMs: EXPIRING_MS,
+    version: rules.data?.version,
+  });
   const [draft, setDraft] = useState(FIRST_DRAFT);
   const [trial, setTrial] = useState<Trial>();
   const wanted = useRef<SetRule | undefined>(undefined);
@@ -70,6 +77,9 @@ export function RetentionView() {
                 onEdit={(rule) => edit(toDraft(rule))}
                 onRemove={(rule) => preview({ ...readScope(rule), clear: true })}
               />
+              <Card title="Expiry">
+                <Await loaded={expiring}>{({ expiring }) => <Expiring all={expiring} />}</Await>
+              </Card>
             </div>
             <Card title="Preview" class="preview">
               {trial ? (
@@ -154,10 +164,10 @@ function Preview(props: { request: SetRule; preview: RulePreview; onSet: () => v
         ))}
       </ul>
       {unlisted > 0 && <Empty>And {count(unlisted, "more sandbox", "more sandboxes")}.</Empty>}
+      <Expiring all={preview.expiring} />
       <footer class="spread">
         <small>
-          {effect} The figures are those of all rules together{request.expire && ", without expiry"}
-          .
+          {effect} The figures are those of all rules together.
         </small>
         <button type="button" class="primary" onClick={() => setAsking(true)}>
           {label}…
@@ -176,6 +186,7 @@ function Preview(props: { request: SetRule; preview: RulePreview; onSet: () => v
             The rules then let {count(preview.removes, "checkpoint")} go. A removal cannot be
             undone.
           </p>
+          {preview.expiring?.map((one) => <p key={one.kind}>{describeExpiring(one)}</p>)}
         </Dialog>
       )}
     </>

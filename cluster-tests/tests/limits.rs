@@ -3,6 +3,7 @@
 //! Each gets errors of its own, and the turns of a neighbour are committed meanwhile.
 
 mod computing;
+mod expiry;
 mod host_disk;
 mod resizing;
 mod restores;

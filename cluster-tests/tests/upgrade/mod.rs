@@ -14,7 +14,7 @@ mod microvm;
 mod model_servers;
 mod needs;
 mod old_init;
-mod operator;
+pub(crate) mod operator;
 mod quotas;
 mod rolling;
 mod rows;

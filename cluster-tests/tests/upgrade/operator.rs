@@ -124,7 +124,7 @@ impl<'a> Operator<'a> {
 }
 
 /// Reads the address of the embedded store from the log of the newest daemon.
-fn find_store_addr(log: &str) -> SocketAddr {
+pub(crate) fn find_store_addr(log: &str) -> SocketAddr {
     let mut lines = log.lines().rev().filter(|line| line.contains("store node"));
     let addr = lines.find_map(|line| line.split(' ').find_map(|w| w.strip_prefix("addr=")));
     addr.expect("the store has logged its address")

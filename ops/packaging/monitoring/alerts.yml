@@ -211,6 +211,13 @@ groups:
         annotations:
           summary: "A webhook has failed three times in a row."
           description: "Repair the receiver."
+      - alert: TidepoolClockWrong
+        expr: max by (job) (tidepool_conditions{kind="clock_wrong"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of a host or a store node is wrong."
+          description: "Synchronise the clock that the condition names."
   - name: tidepool-processes
     rules:
       - alert: TidepoolDown

@@ -29,6 +29,13 @@ struct RuleChange {
     before: Option<Expiry>,
 }
 
+impl RuleChange {
+    /// A time in the future is void, or a clock that was once ahead would prolong the pause.
+    fn find_time(&self, now_ms: u64) -> Option<u64> {
+        (self.at_ms).filter(|at_ms| at_ms.saturating_sub(now_ms) <= TOLERANCE_MS)
+    }
+}
+
 /// The oldest change comes first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RuleChanges(Vec<RuleChange>);
@@ -93,14 +100,17 @@ impl RuleChanges {
         }));
     }
 
-    pub fn lacks_time(&self) -> bool {
-        self.0.iter().any(|change| change.at_ms.is_none())
+    pub fn lacks_time(&self, now_ms: u64) -> bool {
+        (self.0.iter()).any(|change| change.find_time(now_ms).is_none())
     }
 
     /// Gives the newest changes their time, and forgets the changes whose pause is over.
     pub(crate) fn stamp(&mut self, now_ms: u64) {
-        let is_recent = |at_ms: u64| now_ms.saturating_sub(at_ms) < KEEP_MS;
-        (self.0).retain_mut(|change| is_recent(*change.at_ms.get_or_insert(now_ms)));
+        self.0.retain_mut(|change| {
+            let at_ms = change.find_time(now_ms).unwrap_or(now_ms);
+            change.at_ms = Some(at_ms);
+            now_ms.saturating_sub(at_ms) < KEEP_MS
+        });
     }
 
     /// Finds the lifetimes of a thing. `matches` tells whether a scope includes that thing, and

@@ -1,7 +1,9 @@
 //! Tests of commands and their effects on the state.
 
+mod clocks;
 mod commands;
 mod common;
+mod deadlines;
 mod domains;
 mod gc;
 mod hosts;

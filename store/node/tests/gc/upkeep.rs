@@ -152,7 +152,13 @@ async fn stopped_sandbox_its_tombstone_and_an_unused_image_expire_and_others_sta
         keep_tombstones: SECOND,
         ..UpkeepOptions::default()
     };
-    let node = start_with(dir.path(), upkeep).await;
+    // The sample manifests name this domain.
+    let config = NodeConfig {
+        upkeep,
+        domain: "d".parse().unwrap(),
+        ..NodeConfig::embedded(dir.path())
+    };
+    let node = Node::start(config).await.unwrap();
     let (client, operator) = (client(&node).await, common::operator(&node).await);
     let (stopped, _) = create_with_turns(&client, 1, 1).await;
     let (restored, _) = create_with_turns(&client, 2, 1).await;
@@ -167,7 +173,7 @@ async fn stopped_sandbox_its_tombstone_and_an_unused_image_expire_and_others_sta
     }
     client.acquire_sandbox(restored, 0).await.unwrap();
     // The sample manifests name the image "image".
-    for name in ["image", "unused", ".init"] {
+    for name in ["image", "unused", "mounted", ".init"] {
         client
             .put_image(name, vec![], &[], GcRound::NONE)
             .await
@@ -184,14 +190,19 @@ async fn stopped_sandbox_its_tombstone_and_an_unused_image_expire_and_others_sta
         refusal.is_some_and(|e| e.kind() == ErrorKind::NotFound)
     };
     wait_until_async("the sandbox and its tombstone expire", is_forgotten).await;
+    // Only a watcher knows the images of further services.
+    assert_eq!(client.images().await.unwrap().len(), 4);
     wait_until_async("an image expires", async || {
-        client.images().await.unwrap().len() < 3
+        let (domain, names) = (Default::default(), vec!["mounted".into()]);
+        let named = client.name_images(&domain, names, Duration::ZERO);
+        named.await.unwrap();
+        client.images().await.unwrap().len() < 4
     })
     .await;
     let images = client.images().await.unwrap();
     assert_eq!(
         Vec::from_iter(images.iter().map(|i| &*i.0)),
-        [".init", "image"]
+        [".init", "image", "mounted"]
     );
     let mut left = Vec::from_iter(
         client

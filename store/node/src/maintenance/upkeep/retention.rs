@@ -139,8 +139,8 @@ impl Retainer {
     async fn stamp_rule_changes(&self) -> Result<(), RequestError> {
         let context = &self.context;
         let load = |context: &NodeContext| Ok(RuleChanges::load(&context.meta())?);
-        if context.run_blocking(load).await?.lacks_time()
-            && context.time.read().is_some()
+        if let Some(now_ms) = context.time.read_stamp_ms()
+            && context.run_blocking(load).await?.lacks_time(now_ms)
             && context.features.is_agreed(Feature::LastUse)
         {
             let mark = op::Op::MarkRules(op::MarkRules {});

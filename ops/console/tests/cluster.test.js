@@ -281,6 +281,16 @@ await clusterTest("an operator previews a rule and sets it, and a user sees no r
   await region(own.page, "Rules").getByText("Keeps the last 1.").waitFor();
   const plan = tidepool("--hosts", SOCKETS, "retention", "plan");
   assert.deepEqual(shown.slice(0, 2).map(Number), [plan.keeps, plan.removes]);
+
+  tidepool("sandbox", "create", "draft", "--image", "small");
+  tidepool("sandbox", "stop", "draft");
+  tidepool("--hosts", SOCKETS, "retention", "set", "--expire-stopped", "7d", "--auto");
+  const expiring = /Expiring: \d+ stopped sandbox(es)?\. The first goes in [67] days\./;
+  await region(own.page, "Expiry").getByText(expiring).waitFor();
+  await own.page.getByRole("button", { name: "Edit" }).click();
+  await own.page.getByRole("button", { name: "Preview" }).click();
+  await region(own.page, "Preview").getByText(expiring).waitFor();
+  tidepool("sandbox", "rm", "--forget", "draft");
   assert.deepEqual([...faults, ...own.faults], []);
 });
 

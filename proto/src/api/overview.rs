@@ -91,6 +91,7 @@ pub struct RulePreview {
     /// The sandboxes and images that the rules would let expire, by kind. A host before 0.8 may
     /// leave this field out, although some would expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
     pub expiring: Option<Vec<super::retention::ExpiryPreview>>,
 }
 

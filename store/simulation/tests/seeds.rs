@@ -118,6 +118,7 @@ fn deliberate_bugs_are_found_within_a_number_of_seeds() {
         (Bug::NoFailover, 30, 0),
         (Bug::AcceptMovedChunks, 60, 3),
         (Bug::StaleRetention, 100, 27),
+        (Bug::DeleteBeforeHandOver, 100, 42),
     ] {
         assert!(likely < seeds);
         let (_, violations) = run_plan(&new_plan(likely..likely + 1, Some(bug)));

@@ -31,22 +31,22 @@ pub struct AgreedTime {
 impl AgreedTime {
     /// Returns the time that is left until a stamp has the given age.
     pub fn find_wait_ms(&self, stamp_ms: u64, age_ms: u64) -> u64 {
-        let stamp_ms = self
-            .skips
-            .iter()
-            .fold(stamp_ms, |ms, skip| skip.advance(ms));
-        (stamp_ms.saturating_add(age_ms)).saturating_sub(self.earliest_ms)
+        let skipped_ms = self.sum_skips(|skip| stamp_ms < skip.before_ms);
+        let due_ms = stamp_ms.saturating_add(skipped_ms).saturating_add(age_ms);
+        due_ms.saturating_sub(self.earliest_ms)
     }
 
     /// Returns a present time by which no stamp seems to have `age_ms`, or less, too early.
     pub fn find_now_ms(&self, age_ms: u64) -> u64 {
-        let mut now_ms = self.earliest_ms;
-        for skip in self.skips.iter().rev() {
-            if now_ms.saturating_sub(age_ms) < skip.before_ms.saturating_add(skip.length_ms) {
-                now_ms = now_ms.saturating_sub(skip.length_ms);
-            }
-        }
-        now_ms
+        let oldest_ms =
+            (self.earliest_ms.saturating_sub(age_ms)).saturating_sub(self.sum_skips(|_| true));
+        let skipped_ms = self.sum_skips(|skip| oldest_ms < skip.before_ms);
+        self.earliest_ms.saturating_sub(skipped_ms)
+    }
+
+    fn sum_skips(&self, is_counted: impl Fn(&&Skip) -> bool) -> u64 {
+        let counted = self.skips.iter().filter(is_counted);
+        counted.fold(0, |sum, skip| sum.saturating_add(skip.length_ms))
     }
 
     /// Returns this time after the monotonic clock has run on.

@@ -29,10 +29,22 @@ impl Lifetimes {
     /// Returns the time until the deletion, or `None` if no rule deletes the thing. A thing whose
     /// last use has no time yet counts as used now.
     pub fn find_wait_ms(&self, used_ms: Option<u64>, time: &AgreedTime) -> Option<u64> {
+        self.find_wait_with_slack_ms(used_ms, 0, time)
+    }
+
+    /// The same for a thing that may have been used for `slack_ms` after its stamp.
+    pub(crate) fn find_wait_with_slack_ms(
+        &self,
+        used_ms: Option<u64>,
+        slack_ms: u64,
+        time: &AgreedTime,
+    ) -> Option<u64> {
         let wait_for = |stamp: Option<u64>, age_ms| {
             stamp.map_or(age_ms, |stamp_ms| time.find_wait_ms(stamp_ms, age_ms))
         };
-        let by_rule = |lifetime_ms| (lifetime_ms > 0).then(|| wait_for(used_ms, lifetime_ms));
+        let by_rule = |lifetime_ms: u64| {
+            (lifetime_ms > 0).then(|| wait_for(used_ms, lifetime_ms.saturating_add(slack_ms)))
+        };
         let pause_ms = self.present_ms.min(PAUSE_MS);
         let by_change = |earlier: &EarlierLifetime| {
             let left_ms = wait_for(earlier.until_ms, pause_ms);

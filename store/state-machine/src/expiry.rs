@@ -84,10 +84,19 @@ impl ImageLifetimes {
 
     /// Returns the time until an unused image with this mark goes, or `None` if it stays.
     pub fn find_wait_ms(&self, mark_ms: Option<u64>, time: &AgreedTime) -> Option<u64> {
+        self.find_late_wait_ms(mark_ms, 0, time)
+    }
+
+    /// The same if the uses of the last `ago_ms` are unknown.
+    fn find_late_wait_ms(
+        &self,
+        mark_ms: Option<u64>,
+        ago_ms: u64,
+        time: &AgreedTime,
+    ) -> Option<u64> {
         // A sandbox that comes and goes right after the mark leaves no other trace.
-        let slack_ms = self.0.present_ms / MARKS_PER_LIFETIME;
-        let used_ms = mark_ms.map(|ms| ms.saturating_add(slack_ms));
-        self.0.find_wait_ms(used_ms, time)
+        let slack_ms = self.0.present_ms / MARKS_PER_LIFETIME + ago_ms;
+        self.0.find_wait_with_slack_ms(mark_ms, slack_ms, time)
     }
 
     /// Decides about an image. `time` is `None` while the clocks do not agree.
@@ -103,7 +112,7 @@ impl ImageLifetimes {
             return ImageStep::MarkUnused;
         };
         // The image must have been due already when no sandbox had it.
-        match self.find_wait_ms(Some(used_ms.saturating_add(ago_ms)), time) {
+        match self.find_late_wait_ms(mark_ms, ago_ms, time) {
             Some(0) => ImageStep::Expire { used_ms },
             _ => ImageStep::Wait,
         }

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 
 /// A smaller step of a clock is no jump.
 pub(crate) const JUMP_MS: u64 = 3000;
+/// No stamp lies further in the future. The stamp of a use holds the end of that use.
+pub(crate) const STAMP_LEAD_MS: u64 = 5000;
 /// The time after which a node accepts a wall clock that has jumped.
 const DOUBT_MS: u64 = 15 * 60_000;
 /// Beyond this number, the two oldest skips become one.
@@ -17,16 +19,6 @@ const MAX_SKIPS: usize = 32;
 pub struct Skip {
     pub before_ms: u64,
     pub length_ms: u64,
-}
-
-impl Skip {
-    pub(crate) fn advance(self, stamp_ms: u64) -> u64 {
-        if stamp_ms < self.before_ms {
-            stamp_ms.saturating_add(self.length_ms)
-        } else {
-            stamp_ms
-        }
-    }
 }
 
 /// A wall clock that has left the monotonic clock.
@@ -44,11 +36,13 @@ pub struct LoneClock {
     /// The time of the machine's start, to which the uptime is added.
     boot_ms: Option<i64>,
     doubt: Option<Doubt>,
+    /// The highest time at which the node has left a clock. No earlier stamp is later.
+    peak_ms: u64,
     skips: Vec<Skip>,
 }
 
 impl LoneClock {
-    /// Takes both clocks. Returns whether the wall clock has jumped since the last call.
+    /// Takes both clocks. Returns whether the wall clock, or this time, has jumped since the last call.
     pub(crate) fn observe(&mut self, uptime_ms: u64, wall_ms: u64) -> bool {
         let seen_ms = wall_ms.wrapping_sub(uptime_ms).cast_signed();
         let trusted_ms = *self.boot_ms.get_or_insert(seen_ms);
@@ -64,6 +58,7 @@ impl LoneClock {
         } else if self.doubt.is_some_and(|doubt| doubt.until_ms <= uptime_ms) {
             self.accept_jump(uptime_ms);
             self.boot_ms = Some(seen_ms);
+            return true;
         }
         has_jumped
     }
@@ -84,19 +79,19 @@ impl LoneClock {
         self.boot_ms = None;
     }
 
-    /// No stamp is later than the trusted time at this uptime.
+    /// No stamp was made after this uptime.
     fn accept_jump(&mut self, uptime_ms: u64) {
         let jump_ms = (self.doubt.take().zip(self.boot_ms))
             .map_or(0, |(doubt, trusted_ms)| doubt.boot_ms - trusted_ms);
+        self.peak_ms = self.peak_ms.max(self.read_ms(uptime_ms) + STAMP_LEAD_MS);
         if jump_ms > 0 {
             self.skips.push(Skip {
-                before_ms: self.read_ms(uptime_ms) + 1,
+                before_ms: self.peak_ms + 1,
                 length_ms: jump_ms.unsigned_abs(),
             });
         }
         if self.skips.len() > MAX_SKIPS {
             let oldest = self.skips.remove(0);
-            self.skips[0].before_ms = self.skips[0].before_ms.max(oldest.before_ms);
             self.skips[0].length_ms = self.skips[0].length_ms.saturating_add(oldest.length_ms);
         }
     }

@@ -12,12 +12,13 @@ use crate::deadline::Lifetimes;
 use crate::expiry::{Ages, MARKS_PER_LIFETIME};
 use crate::keys;
 use crate::kv::{KvRead, ReadError};
+use crate::lone_clock::STAMP_LEAD_MS;
 use crate::records::SandboxState;
 use crate::retention::{RetentionRules, SandboxHistory};
 use crate::rule_changes::RuleChanges;
 
 /// The longest time for which one use counts as lasting.
-const MAX_USE_MS: u64 = 5000;
+const MAX_USE_MS: u64 = STAMP_LEAD_MS;
 /// The kinds in the order of their codes in messages, which begin with 1.
 const KINDS: [UsageKind; 4] = [
     UsageKind::Stopped,

@@ -402,7 +402,7 @@ fn nothing_goes_before_its_true_time_or_in_a_pause_and_all_goes_in_the_end() {
     let seeds = if std::env::var_os("TIDEPOOL_LONG").is_some() {
         6000
     } else {
-        150
+        600
     };
     let run = |seed| run_seed(seed, Decision::Present).unwrap_or_else(|e| panic!("{seed}: {e}"));
     assert!((0..seeds).map(run).sum::<u64>() > 5 * seeds);

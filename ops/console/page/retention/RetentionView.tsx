@@ -166,9 +166,7 @@ function Preview(props: { request: SetRule; preview: RulePreview; onSet: () => v
       {unlisted > 0 && <Empty>And {count(unlisted, "more sandbox", "more sandboxes")}.</Empty>}
       <Expiring all={preview.expiring} />
       <footer class="spread">
-        <small>
-          {effect} The figures are those of all rules together.
-        </small>
+        <small>{effect} The figures are those of all rules together.</small>
         <button type="button" class="primary" onClick={() => setAsking(true)}>
           {label}…
         </button>
@@ -186,7 +184,9 @@ function Preview(props: { request: SetRule; preview: RulePreview; onSet: () => v
             The rules then let {count(preview.removes, "checkpoint")} go. A removal cannot be
             undone.
           </p>
-          {preview.expiring?.map((one) => <p key={one.kind}>{describeExpiring(one)}</p>)}
+          {preview.expiring?.map((one) => (
+            <p key={one.kind}>{describeExpiring(one)}</p>
+          ))}
         </Dialog>
       )}
     </>

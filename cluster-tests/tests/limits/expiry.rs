@@ -1,6 +1,7 @@
 //! Rules delete whole sandboxes and images only from their last use, by agreed time, after a pause.
 
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use serde_json::{Value, json};
 use tidepool_cluster_tests::output::id_of;
@@ -92,6 +93,7 @@ fn each_kind_of_reference_is_a_use_for_each_kind_of_expiry() {
         "checkpoint merge NAME --into parent",
         "checkpoint diff NAME @1 @1",
         "retention label NAME tier=low",
+        "retention keep NAME @1 --release",
     ];
     for reference in references {
         wait_until("all noted uses are over", || {
@@ -153,6 +155,33 @@ fn each_kind_of_reference_is_a_use_for_each_kind_of_expiry() {
     wait_until("their images go", || {
         list_names(&host, "image") == ["small"]
     });
+}
+
+#[test]
+fn images_of_a_running_build_outlast_a_long_step() {
+    let host = TestHost::with_options(["--retention", "expire-images=6s"].map(Into::into));
+    let context = tempfile::tempdir().unwrap();
+    let wait = "RUN : >/go; until [ -s /go ]; do sleep 0.1; done";
+    let steps = format!("FROM small\nRUN echo first >/a\n{wait}\nRUN test -s /a");
+    std::fs::write(context.path().join("Dockerfile"), steps).unwrap();
+    let mut build = host.command(["image", "build", "built"]);
+    let build = build.arg(context.path()).stdout(Stdio::null()).spawn();
+    let find_signal = || {
+        let dirs = std::fs::read_dir(host.state().join("sandboxes")).ok()?;
+        let mut signals = dirs.flatten().map(|dir| dir.path().join("disk/upper-0/go"));
+        signals.find(|signal| signal.exists())
+    };
+    wait_until("the step waits", || find_signal().is_some());
+    // This image is younger than all that the build has used.
+    run(&host, "image tag small unused");
+    let read_events = || run(&host, "events --kind image.expired").to_string();
+    wait_until("a later image goes", || {
+        read_events().contains("image unused")
+    });
+    assert_eq!(list_names(&host, "image"), ["small"]);
+    run(&host, "gc run --grace 0s");
+    std::fs::write(find_signal().unwrap(), "go").unwrap();
+    assert!(build.unwrap().wait().unwrap().success());
 }
 
 fn read_pause(host: &TestHost) -> Value {

@@ -206,8 +206,8 @@ pub struct UpkeepReport {
     pub status: UpkeepStatus,
     /// A rule removes whole sandboxes.
     pub expires_sandboxes: bool,
-    /// A rule removes images.
-    pub expires_images: bool,
+    /// The shortest time after which a rule removes unused images.
+    pub images_ms: Option<u64>,
     /// The time that the clocks of the store agree on.
     pub agreed_ms: Option<u64>,
     /// Problems that need a person, one sentence each.
@@ -249,7 +249,7 @@ impl UpkeepReport {
             .into_iter()
             .chain(theirs.expiry_pause);
         own.expiry_pause = pauses.max_by_key(|pause| pause.ends_in_s.unwrap_or(u64::MAX));
-        self.expires_images |= other.expires_images;
+        self.images_ms = self.images_ms.into_iter().chain(other.images_ms).min();
         self.expires_sandboxes |= other.expires_sandboxes;
         for warning in other.warnings {
             if !self.warnings.contains(&warning) {

@@ -33,6 +33,8 @@ const LEASE_POLL: Duration = Duration::from_millis(10);
 /// Shared by all sandboxes of a host.
 pub struct HostContext {
     pub(crate) store_clock: StoreClock,
+    /// The shortest time after which a retention rule removes an unused image.
+    pub(crate) image_lifetime: parking_lot::Mutex<Option<std::time::Duration>>,
     pub config: Config,
     pub(crate) engine: Arc<Engine>,
     pub(crate) models: ModelAccess,

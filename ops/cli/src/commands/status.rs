@@ -117,7 +117,10 @@ fn describe_pause(pause: &ExpiryPause) -> String {
         other => format!("({})", human::escape(other)),
     };
     match pause.ends_in_s {
-        Some(seconds) => format!("paused {cause}; {} are left", human::duration(seconds)),
+        Some(seconds) => format!(
+            "paused {cause}\nfor at most {}, and less under a shorter rule: see `tidepool retention show`",
+            human::duration(seconds)
+        ),
         None => format!("paused {cause}"),
     }
 }

@@ -2,6 +2,7 @@
 
 mod cache;
 mod store;
+mod used_images;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use self::cache::{Cache, Entry};
 use self::store::HostBuildStore;
+use self::used_images::UsedImages;
 use crate::backend::BUILD_PREFIX;
 use crate::error::{Context, HostError, Result};
 use crate::events::NewEvent;
@@ -154,13 +156,16 @@ async fn run_builder(
     events: mpsc::Sender<BuildEvent>,
 ) -> Result<ImageInfo, BuildError> {
     let (runtime, (done, result)) = (Handle::current(), oneshot::channel());
+    let used = Arc::new(UsedImages::default());
+    let shared = (host.clone(), used.clone());
     let build = move || {
+        let (host, used) = shared;
         let _runtime = runtime.enter();
         let progress = events.clone();
         let report = Reporter::new(move |now| {
             let _ = progress.try_send(BuildEvent::Progress(now));
         });
-        let store = HostBuildStore::new(&host, team.as_deref(), report);
+        let store = HostBuildStore::new(&host, team.as_deref(), &used, report);
         let backend = host.backends.choose(&spec);
         let executor = backend.and_then(|backend| backend.open_executor(spec, events.clone()));
         let built = executor.map_err(BuildError::from).and_then(|mut executor| {
@@ -172,7 +177,10 @@ async fn run_builder(
     let started = thread.name("build".into()).spawn(build);
     started.context("starting a thread for the build")?;
     let ended = |_| HostError::failed("the builder panicked; see the daemon's log");
-    result.await.map_err(ended)?
+    tokio::select! {
+        built = result => built.map_err(ended)?,
+        never = used.keep_renewing(&host) => match never {},
+    }
 }
 
 fn build_spec(request: &BuildImage) -> SandboxSpec {

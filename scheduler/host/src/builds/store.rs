@@ -13,12 +13,14 @@ use tidepool_scheduler_core::engine::Urgency;
 use tokio::runtime::Handle;
 
 use super::cache::{Cache, Entry, describe_interruption};
+use super::used_images::UsedImages;
 use crate::backend::abilities::Ability;
 use crate::engine::Priority;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::sandbox_ref::SandboxRef;
 use crate::images::records::{IfTaken, NewImage};
+use crate::operations::uses::note_use;
 use crate::progress::Reporter;
 use crate::store::transfer::PIN_AGAIN;
 
@@ -33,22 +35,22 @@ impl From<HostError> for BuildError {
 pub(super) struct HostBuildStore<'a> {
     host: &'a Host,
     cache: Cache<'a>,
+    used: &'a UsedImages,
     runtime: Handle,
     report: Reporter,
 }
 
-fn convert_to_layer(info: &ImageInfo) -> Layer {
-    Layer {
-        image: info.name.clone(),
-        tree: info.tree,
-    }
-}
-
 impl<'a> HostBuildStore<'a> {
-    pub(super) fn new(host: &'a Host, team: Option<&'a str>, report: Reporter) -> Self {
+    pub(super) fn new(
+        host: &'a Host,
+        team: Option<&'a str>,
+        used: &'a UsedImages,
+        report: Reporter,
+    ) -> Self {
         Self {
             host,
             cache: Cache { host, team },
+            used,
             runtime: Handle::current(),
             report,
         }
@@ -86,7 +88,7 @@ impl BuildStore for HostBuildStore<'_> {
         let name = qualify_image(self.cache.team, name);
         let info = self.wait_for(self.host.images.pull_image(&name, pull, &self.report))?;
         Ok(Base {
-            layer: convert_to_layer(&info),
+            layer: self.used.lend_layer(&info),
             config: info.config(),
         })
     }
@@ -99,6 +101,7 @@ impl BuildStore for HostBuildStore<'_> {
                 .resolve(&SandboxRef::new(&qualify(self.cache.team, name)))
                 .await?
                 .id;
+            note_use(self.host, sandbox).await?;
             let head = self.host.store.head(sandbox).await?;
             let absent = || HostError::not_found(format!("{name} has no checkpoint"));
             let (id, manifest, _) = head.ok_or_else(absent)?;
@@ -115,12 +118,12 @@ impl BuildStore for HostBuildStore<'_> {
 
     fn find_context(&self, key: &str) -> BuildResult<Option<Layer>> {
         let found = self.wait_for(self.cache.find(Entry::Context(key)))?;
-        Ok(found.as_ref().map(convert_to_layer))
+        Ok(found.as_ref().map(|info| self.used.lend_layer(info)))
     }
 
     fn import_context(&self, key: &str, archive: &Path) -> BuildResult<(Layer, Vec<String>)> {
         let info = self.wait_for(self.cache.import_context(key, archive))?;
-        Ok((convert_to_layer(&info), info.notes))
+        Ok((self.used.lend_layer(&info), info.notes))
     }
 
     fn remove_context(&self, key: &str) -> BuildResult<()> {
@@ -140,7 +143,7 @@ impl BuildStore for HostBuildStore<'_> {
                     put => put?,
                 }
             }
-            Ok(Some(convert_to_layer(&kept)))
+            Ok(Some(self.used.lend_layer(&kept)))
         })
     }
 
@@ -167,7 +170,9 @@ impl BuildStore for HostBuildStore<'_> {
             let put = made.map(|tree| {
                 let info = self.cache.describe(Entry::Tree(tree), tree);
                 let put = self.cache.put(&info, round.lower(uploaded.sent.round));
-                self.runtime.block_on(put).map(|()| convert_to_layer(&info))
+                self.runtime
+                    .block_on(put)
+                    .map(|()| self.used.lend_layer(&info))
             });
             store.end_session(uploaded.session);
             match put? {

@@ -292,6 +292,7 @@ impl Foundation {
     fn build_context(self, machinery: Machinery, models: ModelAccess) -> Result<HostContext> {
         Ok(HostContext {
             store_clock: Default::default(),
+            image_lifetime: Default::default(),
             backends: machinery.backends,
             events: EventLog::start(self.store.clone(), self.config.choose_host_name()),
             compat: machinery.compat,

@@ -34,7 +34,9 @@ pub(super) async fn keep_following_upkeep(host: Arc<Host>) {
         if let Ok(report) = host.store.client.read_upkeep().await {
             METRICS.set_upkeep(&report);
             host.store_clock.note_time(report.agreed_ms);
-            if let Err(error) = name_images(&host, report.expires_images, &mut named).await {
+            *host.image_lifetime.lock() = report.images_ms.map(Duration::from_millis);
+            let has_rule = report.images_ms.is_some();
+            if let Err(error) = name_images(&host, has_rule, &mut named).await {
                 tracing::debug!(%error, "cannot name the images of sandboxes");
             }
         }

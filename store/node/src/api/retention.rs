@@ -35,6 +35,9 @@ pub(super) async fn keep_checkpoint(
     r: request::KeepCheckpoint,
 ) -> OperationResult {
     let group = context.shard_map.of_sandbox(&parse_sandbox_id(&r.sandbox)?);
+    // The release of a checkpoint must not delete a resting sandbox at once.
+    let id = r.sandbox.clone();
+    note_use(context, DomainScope::All, request::Sandbox { id }).await?;
     let op = op::Op::KeepCheckpoint(r);
     context.propose_adding(group, op).await?;
     Ok(DONE)

@@ -1,6 +1,7 @@
 //! The table of the sandboxes and images that retention rules let expire.
 
 use tidepool_proto::api::retention::ExpiryPreview;
+use tidepool_proto::api::space::UsageKind;
 
 use crate::commands::df::name_kind;
 use crate::human;
@@ -31,7 +32,11 @@ pub(super) fn format_expiring(expiring: Option<&[ExpiryPreview]>) -> Option<Stri
 
 /// Warns if the time of anything has passed, so that a person can still stop its deletion.
 pub(super) fn warn_of_deletions(expiring: &[ExpiryPreview], ui: Ui) {
-    let due = expiring.iter().filter(|one| one.due.is_some_and(|n| n > 0));
+    // A build makes its cache again.
+    let lasting = expiring
+        .iter()
+        .filter(|one| one.kind != UsageKind::BuildCache);
+    let due = lasting.filter(|one| one.due.is_some_and(|n| n > 0));
     let count = due.clone().filter_map(|one| one.due).sum();
     let when = match due.filter_map(|one| one.first_in_s).min() {
         _ if count == 0 => return,

@@ -77,7 +77,9 @@ pub(super) fn build_report(
             expiry_pause,
         },
         expires_sandboxes: rules.iter().any(|rule| rule.expire.removes_sandboxes()),
-        expires_images: rules.iter().any(|rule| rule.expire.images_ms > 0),
+        images_ms: (rules.iter().map(|rule| rule.expire.images_ms))
+            .filter(|ms| *ms > 0)
+            .min(),
         agreed_ms: context.time.read_stamp_ms(),
         warnings: conditions.iter().map(Condition::to_sentence).collect(),
         conditions,

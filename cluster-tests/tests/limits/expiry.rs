@@ -168,7 +168,7 @@ fn images_of_a_running_build_outlast_a_long_step() {
     let build = build.arg(context.path()).stdout(Stdio::null()).spawn();
     let find_signal = || {
         let dirs = std::fs::read_dir(host.state().join("sandboxes")).ok()?;
-        let mut signals = dirs.flatten().map(|dir| dir.path().join("disk/upper-0/go"));
+        let mut signals = dirs.flatten().map(|dir| dir.path().join("disk/upper-1/go"));
         signals.find(|signal| signal.exists())
     };
     wait_until("the step waits", || find_signal().is_some());

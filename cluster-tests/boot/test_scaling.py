@@ -4,7 +4,7 @@ import math
 import threading
 import time
 import urllib.request
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 
 import tidepool
 
@@ -98,7 +98,8 @@ def test_fleet_grows_from_zero_and_shrinks_to_zero_while_episodes_run(cloud, sto
             wait_until("the fleet is empty", lambda: count_wanted(stores[0]) == 0)
             scaling = pool.submit(scaler.run)
             episodes = [pool.submit(run_episode, number) for number in range(EPISODES)]
-            assert [episode.result(900) for episode in episodes] == [True] * EPISODES
+            ended = as_completed(episodes, 900)
+            assert [episode.result() for episode in ended] == [True] * EPISODES
             wait_until("the last machine has ended", lambda: scaling.done() or not scaler.sizes[-1])
         finally:
             is_over.set()

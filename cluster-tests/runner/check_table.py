@@ -1,12 +1,13 @@
-"""The lint `subjects`: holds cluster-tests/subjects.toml against the tests that nextest lists."""
+"""The lint `subjects`: holds cluster-tests/subjects.toml against the tests and the folders."""
 
 import json
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
+from paths import select_subjects
 from shell import read_output
 from table import ROOT, Table, read_table
 
@@ -23,6 +24,20 @@ def find_wrong_entries(table: Table) -> Iterator[str]:
                 yield f"{subject.name}: the path {pattern} matches nothing"
         if subject.has_ordinary_form and not 1 <= len([*subject.short, *subject.short_steps]) <= 3:
             yield f"{subject.name}: a short list has one to three entries"
+
+
+def find_unselected_folders(table: Table, files: Iterable[str]) -> Iterator[str]:
+    """A folder of the product needs a subject that CI runs. For tests, a long form is enough."""
+    ordinary = [subject for subject in table.subjects if subject.has_ordinary_form]
+    selects: dict[str, bool] = {}
+    for file in files:
+        folder = file.rpartition("/")[0]
+        if folder and not selects.get(folder):
+            is_test = file.startswith("cluster-tests/")
+            selects[folder] = bool(select_subjects(table.subjects if is_test else ordinary, file))
+    for folder in sorted(selects):
+        if not selects[folder]:
+            yield f"the folder {folder} selects no subject: add it to the paths of its tests"
 
 
 def find_wrong_filters(
@@ -72,6 +87,8 @@ def main() -> int:
     filters = [table.slow, *(s.tests for s in table.subjects)]
     filters += [need.only for need in table.needs.values()]
     faults = [*find_wrong_entries(table)]
+    files = read_output("ops/lib/list-files").split("\0")
+    faults += find_unselected_folders(table, [file for file in files if (ROOT / file).is_file()])
     faults += find_wrong_filters(table, *list_matches([text for text in filters if text]))
     for fault in faults:
         print(f"error: cluster-tests/subjects.toml: {fault}", file=sys.stderr)

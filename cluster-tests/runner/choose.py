@@ -3,8 +3,13 @@
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum
+from math import inf
 
+from paths import measure_distances
 from table import Need, Subject, Table
+
+# In CI, this subject runs first, and whatever the time is.
+LINTERS = "checks"
 
 
 class Form(Enum):
@@ -89,18 +94,28 @@ def leave_out_unmet(table: Table, plan: Plan, unmet: list[Need]) -> Plan:
 
 
 def order_subjects(
-    subjects: list[Subject], records: Mapping[str, Record], digests: Mapping[str, str], start: int
+    subjects: list[Subject],
+    records: Mapping[str, Record],
+    digests: Mapping[str, str],
+    changes: list[list[str]],
+    start: int,
 ) -> list[Subject]:
-    """Returns CI's order: failed subjects, then changed ones, then the others.
+    """Returns CI's order: the linters, failed subjects, changed ones, and then the others.
 
-    Within each group, the oldest pass comes first. Among subjects that have never passed, `start`
-    chooses the first, so that new machines do not all leave out the same subjects.
+    `changes` has the files of each change, newest first. `start` breaks ties, so that new machines
+    without history do not all leave out the same subjects. See docs/design/110-test-tiers.md.
     """
-    ordinary = [subject for subject in subjects if subject.has_ordinary_form]
-    start %= len(ordinary)
+    linters = [subject for subject in subjects if subject.name == LINTERS]
+    others = [s for s in subjects if s.has_ordinary_form and s not in linters]
+    start %= len(others)
+    distances = measure_distances(others, changes)
 
-    def rank(subject: Subject) -> tuple[bool, bool, float]:
+    def rank(subject: Subject) -> tuple[float, ...]:
         record = records.get(subject.name, Record())
-        return not record.has_failed, record.digest == digests[subject.name], record.passed_at
+        is_unchanged = record.digest == digests[subject.name]
+        age, rivals = distances.get(subject.name, (inf, inf))
+        # Only the newest change goes before the oldest pass, so that no subject waits for ever.
+        urgency = rivals if age == 0 and not is_unchanged else inf
+        return not record.has_failed, is_unchanged, urgency, record.passed_at, age, rivals
 
-    return sorted(ordinary[start:] + ordinary[:start], key=rank)
+    return linters + sorted(others[start:] + others[:start], key=rank)

@@ -11,14 +11,13 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from choose import Form, Record, build_plan, order_subjects
+from changes import read_changes
+from choose import LINTERS, Form, Record, build_plan, order_subjects
 from records import digest_paths, read_records, write_record
+from report import say
 from run import Run
 from shell import read_output
-from table import Subject, Table, read_table
-
-# This subject runs first, and whatever the time is.
-LINTERS = "checks"
+from table import ROOT, Subject, Table, read_table
 
 
 def read_commit_number() -> int:
@@ -49,8 +48,11 @@ def run_in_turn(run: Run, table: Table, subject: Subject, deadline: float) -> bo
 def main(deadline: float) -> int:
     table = read_table()
     digests = {subject.name: digest_paths(subject) for subject in table.subjects}
-    ordered = order_subjects(table.subjects, read_records(), digests, read_commit_number())
-    ordered.sort(key=lambda subject: subject.name != LINTERS)
+    changes = read_changes(ROOT)
+    if not changes:
+        say("warning: this tree lacks git's history, so the order ignores what its commits changed")
+    ordered = order_subjects(table.subjects, read_records(), digests, changes, read_commit_number())
+    say(f"the order of the subjects: {' '.join(subject.name for subject in ordered)}")
     late = []
     with tempfile.TemporaryDirectory(prefix="tptest.") as scratch:
         run = Run(table, Path(scratch), is_ci=True)

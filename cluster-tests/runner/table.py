@@ -48,6 +48,9 @@ class Table:
 
 def parse_table(text: str) -> Table:
     table = tomllib.loads(text)
+    for fields in table["subjects"].values():
+        if "tests" in fields:
+            fields["paths"] += table["test_paths"]
     return Table(
         slow=table["slow"],
         test_needs=table["test_needs"],

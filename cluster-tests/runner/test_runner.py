@@ -1,17 +1,25 @@
 """Tests of the runner's decisions. `ops/test` runs them."""
 
+import os
+import shutil
+import subprocess
+import tempfile
 import unittest
 from dataclasses import replace
+from pathlib import Path
 
+from changes import read_changes
 from check_release import find_missing_long_runs
-from check_table import find_wrong_entries, find_wrong_filters
+from check_table import find_unselected_folders, find_wrong_entries, find_wrong_filters
 from choose import Form, Record, build_plan, leave_out_unmet, order_subjects
 from main import UsageError, describe_omissions, parse_arguments
+from paths import select_subjects
 from table import parse_table, read_table
 
 TABLE = parse_table("""
 slow = "SLOW"
 test_needs = ["root"]
+test_paths = ["Cargo.lock"]
 [needs]
 root = {}
 history = {}
@@ -80,7 +88,7 @@ class Plans(unittest.TestCase):
 class Order(unittest.TestCase):
     def order(self, start=0, **records):
         digests = dict.fromkeys("abcd", "now")
-        return list_names(order_subjects(TABLE.subjects, records, digests, start))
+        return list_names(order_subjects(TABLE.subjects, records, digests, [], start))
 
     def test_failed_come_before_changed_and_changed_before_old(self):
         old, changed = Record(False, 1, "now"), Record(False, 2, "then")
@@ -90,8 +98,130 @@ class Order(unittest.TestCase):
         a, b, c = (Record(False, time, "now") for time in (3, 1, 2))
         self.assertEqual(self.order(a=a, b=b, c=c), "b c a")
 
-    def test_commit_chooses_the_start_on_a_new_machine(self):
+    def test_commit_chooses_the_start_on_a_new_machine_without_history(self):
         self.assertEqual([self.order(n) for n in (0, 1, 5)], ["a b c", "b c a", "c a b"])
+
+
+VM = "scheduler/runtime/src/vm/qemu.rs"
+SSH = "ops/ssh/src/lib.rs"
+GATEWAY = "scheduler/e2b/src/lib.rs"
+
+
+def order_real_subjects(changes, records=None, start=0):
+    subjects = read_table().subjects
+    digests = {subject.name: "now" for subject in subjects}
+    return [s.name for s in order_subjects(subjects, records or {}, digests, changes, start)]
+
+
+class Paths(unittest.TestCase):
+    def test_code_selects_the_subject_that_tests_it(self):
+        subjects = read_table().subjects
+        for file, names in {
+            "scheduler/host/src/agent/mod.rs": {"agents", "egress"},
+            "scheduler/model-proxy/src/lib.rs": {"agents", "egress"},
+            "scheduler/host/src/backup/mod.rs": {"clusters"},
+            "scheduler/host/src/volumes/mod.rs": {"store"},
+            "cluster-tests/tests/microvms.rs": {"microvms"},
+            "Cargo.lock": {subject.name for subject in subjects if subject.tests},
+        }.items():
+            self.assertLessEqual(names, {*select_subjects(subjects, file)}, file)
+
+    def test_path_matches_whole_names(self):
+        subjects = [replace(A, paths=["x/host", "y/*/bench.py"])]
+        files = ["x/host/a/b", "y/a/bench.py", "x/host-client/a", "x", "y/a/b/bench.py"]
+        self.assertEqual([file for file in files if select_subjects(subjects, file)], files[:2])
+
+    def test_file_of_many_subjects_hides_no_file_of_one(self):
+        for start in range(30):
+            self.assertEqual(order_real_subjects([["Cargo.lock", VM]], {}, start)[1], "microvms")
+
+    def test_newest_change_goes_before_older_passes_but_after_failures(self):
+        records = {name: Record(False, 9, "then") for name in order_real_subjects([])}
+        records |= {"boot": Record(False, 1, "then"), "api": Record(True, 9, "now")}
+        order = order_real_subjects([[GATEWAY], [SSH]], records)
+        self.assertEqual(order[:5], ["checks", "api", "e2b", "boot", "access"])
+
+    def test_subject_that_has_passed_with_the_newest_change_comes_last(self):
+        self.assertEqual(
+            order_real_subjects([[VM]], {"microvms": Record(False, 1, "now")})[-1], "microvms"
+        )
+
+
+class History(unittest.TestCase):
+    """Orders the real table with an empty cache, by the commits of a real repository."""
+
+    def setUp(self):
+        self.scratch = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.root = self.scratch / "origin"
+        self.root.mkdir()
+        self.git("init", "--initial-branch=main")
+        self.commit("README.md", "store/node/src/lib.rs", VM, SSH, GATEWAY)
+
+    def git(self, *arguments):
+        environment = {"PATH": os.environ["PATH"], "GIT_CONFIG_NOSYSTEM": "1"}
+        argv = ["git", "-c", "user.name=a", "-c", "user.email=a@example.com", *arguments]
+        subprocess.run(argv, cwd=self.root, env=environment, capture_output=True, check=True)
+
+    def change(self, *files):
+        for file in files:
+            (self.root / file).parent.mkdir(parents=True, exist_ok=True)
+            with (self.root / file).open("a") as text:
+                text.write(f"{file}\n")
+
+    def commit(self, *files):
+        self.change(*files)
+        self.git("add", "--all")
+        self.git("commit", "--allow-empty", "--message=change")
+
+    def clone(self, depth):
+        clone = self.scratch / f"depth-{depth}"
+        self.git("clone", f"--depth={depth}", self.root.as_uri(), str(clone))
+        return clone
+
+    def test_commit_to_the_runtime_of_microvms_runs_them_first_after_the_linters(self):
+        self.commit(SSH)
+        self.commit(VM)
+        changes = read_changes(self.root)
+        for start in range(30):
+            self.assertEqual(order_real_subjects(changes, {}, start)[:2], ["checks", "microvms"])
+
+    def test_all_subjects_of_a_push_come_before_the_others(self):
+        for file in [SSH, *[GATEWAY] * 10, "LICENSE-MIT", "docs/ssh.md"]:
+            self.commit(file)
+        self.commit()
+        order = order_real_subjects(read_changes(self.root))
+        self.assertEqual(order[:4], ["checks", "manual", "e2b", "access"])
+
+    def test_merge_counts_with_all_its_commits(self):
+        self.git("switch", "--create", "side")
+        self.commit(SSH)
+        self.commit(VM)
+        self.git("switch", "main")
+        self.commit(GATEWAY)
+        self.git("merge", "--no-edit", "side")
+        self.assertEqual(read_changes(self.root), [[SSH, VM], [GATEWAY]])
+
+    def test_moved_file_counts_at_both_places_and_uncommitted_work_is_newest(self):
+        moved = "ops/mcp/ä b.rs"
+        (self.root / "ops/mcp").mkdir()
+        self.git("mv", SSH, moved)
+        self.commit()
+        self.change(VM, "proto/new.rs")
+        self.assertEqual(read_changes(self.root), [[VM, "proto/new.rs"], [moved, SSH]])
+
+    def test_oldest_commit_of_a_shallow_clone_changes_nothing(self):
+        self.commit(SSH)
+        self.commit(VM)
+        self.assertEqual(read_changes(self.clone(2)), [[VM]])
+        self.assertEqual(read_changes(self.clone(1)), [])
+
+    def test_tree_without_history_has_no_changes_even_inside_a_repository(self):
+        self.commit(VM)
+        self.assertEqual(read_changes(self.root / "scheduler"), [])
+        shutil.rmtree(self.root / ".git")
+        self.assertEqual(read_changes(self.root), [])
+        self.git("init")
+        self.assertEqual(len(read_changes(self.root)), 1)
 
 
 class Lint(unittest.TestCase):
@@ -114,6 +244,16 @@ class Lint(unittest.TestCase):
         faults = self.find_faults([self.ONE], A={self.ONE}, B=set())
         self.assertIn("matches no test: B", faults)
         self.assertIn("b: two is not", faults)
+
+    def test_folder_of_the_product_needs_a_subject_that_ci_runs(self):
+        subjects = [replace(A, paths=["x/a"]), replace(D, paths=["x/d", "cluster-tests/d"])]
+        files = ["top", "x/a/src/f", "x/d/f", "x/e/f", "cluster-tests/d/f", "cluster-tests/e/f"]
+        faults = find_unselected_folders(replace(TABLE, subjects=subjects), files)
+        self.assertEqual([fault.split()[2] for fault in faults], ["cluster-tests/e", "x/d", "x/e"])
+
+    def test_new_crate_selects_no_subject(self):
+        (fault,) = find_unselected_folders(read_table(), ["scheduler/unheard-of/src/lib.rs"])
+        self.assertIn("scheduler/unheard-of/src selects no subject", fault)
 
     def test_empty_short_list_is_a_fault(self):
         table = replace(TABLE, subjects=[replace(A, short=[], long_passed="0.1.0")])

@@ -14,7 +14,7 @@ SOURCE = os.getenv("TIDEPOOL_TEST_INTERPRETER")
 BUILD = Path(__file__).parents[2] / "ops/e2b/code_interpreter.py"
 
 
-@pytest.mark.skipif(not SOURCE, reason="needs TIDEPOOL_TEST_INTERPRETER")
+@pytest.mark.skipif(not SOURCE, reason="needs a checkout: ops/test --long interpreter")
 def test_run_code_keeps_its_variables_over_the_death_of_its_host():
     wheels = os.environ["TIDEPOOL_TEST_INTERPRETER_WHEELS"]
     options = ["--image", "small", "--wheels", wheels]

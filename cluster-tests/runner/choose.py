@@ -93,6 +93,11 @@ def leave_out_unmet(table: Table, plan: Plan, unmet: list[Need]) -> Plan:
     return rest
 
 
+def can_pass_without(need: Need, rest: Plan) -> bool:
+    """Tells whether a run outside CI can pass without the need. `rest` is all that can run."""
+    return bool(need.only or (need.is_rare and rest.subjects))
+
+
 def order_subjects(
     subjects: list[Subject],
     records: Mapping[str, Record],

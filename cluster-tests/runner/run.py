@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
-from choose import Form, Plan, Record, leave_out_unmet, list_needs
+from choose import Form, Plan, Record, can_pass_without, leave_out_unmet, list_needs
 from needs import find_unmet, install_needs
 from records import digest_paths, read_records, write_record
 from report import Report
@@ -65,13 +65,14 @@ class Run:
         return leave_out_unmet(self._table, plan, unmet + failed)
 
     def _note_unmet(self, plan: Plan, unmet: list[Need], *, has_failed: bool) -> None:
+        rest = leave_out_unmet(self._table, plan, unmet)
         for need in unmet:
             users = [s.name for s in plan.subjects if need in list_needs(self._table, s, plan.form)]
             missed = f"the tests {need.only}" if need.only else ", ".join(users)
             reason = "its installation has failed" if has_failed else need.lack
             self.report.note_omission(
                 f"{missed}: the need {need.name} is unmet, because {reason}",
-                is_failure=has_failed or self._is_ci or not need.only,
+                is_failure=has_failed or self._is_ci or not can_pass_without(need, rest),
             )
 
     def carry_out(self, plan: Plan, label: str) -> bool:

@@ -15,6 +15,7 @@ class Need:
     install: str = ""
     compiles: bool = False
     only: str = ""
+    is_rare: bool = False
 
 
 @dataclass(frozen=True)

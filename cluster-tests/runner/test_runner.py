@@ -11,7 +11,7 @@ from pathlib import Path
 from changes import read_changes
 from check_release import find_missing_long_runs
 from check_table import find_unselected_folders, find_wrong_entries, find_wrong_filters
-from choose import Form, Record, build_plan, leave_out_unmet, order_subjects
+from choose import Form, Record, build_plan, can_pass_without, leave_out_unmet, order_subjects
 from main import UsageError, describe_omissions, parse_arguments
 from paths import select_subjects
 from table import parse_table, read_table
@@ -76,6 +76,21 @@ class Plans(unittest.TestCase):
         self.assertEqual((plan.subjects, plan.tests), ([B, C], "(B)"))
         plan = leave_out_unmet(TABLE, plan_run("--all"), [TABLE.needs["s3"]])
         self.assertEqual((plan.subjects, plan.tests), ([A, B, C], "((A) | (B)) - ((S3))"))
+
+    def test_rare_need_fails_only_the_run_that_has_nothing_else(self):
+        rare = replace(TABLE.needs["agents"], is_rare=True)
+        table = replace(TABLE, needs=TABLE.needs | {"agents": rare})
+        for subjects, can_pass in [([A, D], True), ([D], False)]:
+            rest = leave_out_unmet(table, build_plan(table, subjects, Form.LONG), [rare])
+            self.assertEqual(can_pass_without(rare, rest), can_pass)
+            self.assertFalse(can_pass_without(TABLE.needs["agents"], rest))
+
+    def test_guests_kubelets_and_the_interpreter_run_only_in_the_long_form(self):
+        table, names = read_table(), {"interpreter", "kernels", "kubernetes", "kvm"}
+        for form in Form:
+            chosen = {subject.name for subject in build_plan(table, table.subjects, form).subjects}
+            self.assertEqual(names & chosen, names if form is Form.LONG else set())
+        self.assertFalse(names & {*order_real_subjects([["cluster-tests/guests/main.py", VM]])})
 
     def test_summary_names_all_that_did_not_run(self):
         self.assertIn("short lists of a b c:", describe_omissions(TABLE, plan_run())[0])

@@ -36,7 +36,7 @@ jobs:
             exit 1
           fi
 
-      - name: Check that the long tests have passed with this version
+      - name: Check that each subject has a long run of this version, or a written reason
         run: python3 -B cluster-tests/runner/check_release.py "${GITHUB_REF_NAME#v}"
 
       - name: Set up

@@ -33,6 +33,7 @@ class Subject:
     short_needs: list[str] = field(default_factory=list)
     long_needs: list[str] = field(default_factory=list)
     long_passed: str = ""
+    long_waived: str = ""
 
     @property
     def has_ordinary_form(self) -> bool:

@@ -282,6 +282,14 @@ class Lint(unittest.TestCase):
             self.assertEqual(len(faults), count, passed)
             self.assertTrue(all("ops/test --long a" in fault for fault in faults))
 
+    def test_release_takes_a_written_reason_only_for_its_own_version(self):
+        refused = ["no KVM", "0.9.0: no KVM", "0.10.0", "0.10.0: ", "0.10.0-rc.1: no KVM"]
+        for waived in [*refused, "0.10.0: no KVM: none at all"]:
+            table = replace(TABLE, subjects=[replace(D, long_passed="0.9.0", long_waived=waived)])
+            faults = [*find_missing_long_runs(table, "0.10.0")]
+            self.assertEqual(len(faults), waived in refused, waived)
+            self.assertEqual([*find_wrong_entries(table)], [])
+
 
 if __name__ == "__main__":
     unittest.main()

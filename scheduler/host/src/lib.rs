@@ -1,7 +1,7 @@
 //! `tidepool-host`: the daemon of one host. It runs sandboxes, observes what each turn changes,
 //! checkpoints what a recovery would miss, and restores.
 //!
-//! Layers, from top to bottom; imports go down:
+//! Layers, from top to bottom:
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -29,12 +29,15 @@
 //! | `volumes` | named volumes in the store |
 //! | [`images`] | images, in the store and on this host |
 //! | `teams` | teams and tokens; their grants, their rates of requests and their stored bytes |
-//! | [`store`] | chunks, turns and checkpoints in the store |
 //! | [`disks`] | the disks of sandboxes, and the free space that they share |
+//! | [`store`] | chunks, turns and checkpoints in the store |
 //! | [`state`] | the state directory, the lease, and limits on disk, memory and processes |
 //! | `models` | the URLs and keys of model services, and the connections to them |
 //! | `engine` | the order of checkpoints of all sandboxes |
 //! | `fuse`, `key`, `metrics`, `series`, [`progress`], [`error`], [`config`] | used by all |
+//!
+//! Imports go down, except that `cluster` uses `notices`, `operations` uses `builds`, `sandbox`
+//! uses `turn`, and `store` and `state` use `disks`.
 //!
 //! Invariants:
 //! - The exit of a command is sent only after its turn is committed.

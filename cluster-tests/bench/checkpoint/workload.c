@@ -19,8 +19,9 @@
 #include <unistd.h>
 
 enum { PORT = 7000, WORDS = 512, LINE = 128 };
-// A prime above every number of pages: its multiples visit all pages, scattered.
-static const uint64_t STRIDE = 2147483647;
+// A prime above every number of pages, so its multiples visit all pages. It is near 2^32 divided by
+// the golden ratio, so they are scattered also where that number is a power of two.
+static const uint64_t STRIDE = 2654435761;
 
 typedef uint64_t Page[WORDS];
 

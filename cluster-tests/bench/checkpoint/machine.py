@@ -3,10 +3,13 @@
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 # The kinds of memory that the kernel cannot drop as it drops a file's cache.
 HELD_MEMORY = ("AnonPages", "Shmem", "PageTables", "KernelStack", "SUnreclaim")
+HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 
 
 class BenchError(Exception):
@@ -39,6 +42,27 @@ def time_command(*argv: str | Path) -> float:
 def flush_disk(path: Path) -> None:
     """Writes the cache out, so that the next measurement does not pay for earlier writes."""
     run("sync", "--file-system", path)
+
+
+def read_huge_pages() -> str:
+    """Returns the machine's setting for transparent huge pages."""
+    if not HUGE_PAGES.exists():
+        return "never"
+    return HUGE_PAGES.read_text().partition("[")[2].partition("]")[0]
+
+
+@contextmanager
+def set_huge_pages(wanted: str | None) -> Iterator[None]:
+    """Changes that setting for a while. Advice would not do: CRIU gives it after its copy."""
+    before = read_huge_pages()
+    if wanted is None or wanted == before:
+        yield
+        return
+    HUGE_PAGES.write_text(wanted)
+    try:
+        yield
+    finally:
+        HUGE_PAGES.write_text(before)
 
 
 def sum_counters(path: Path, names: tuple[str, ...]) -> int:

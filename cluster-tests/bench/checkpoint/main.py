@@ -28,6 +28,7 @@ method:
   - runc has its default configuration. `runc checkpoint --leave-running` writes to the same disk
     without a sync, and `runc restore` reads from the page cache. Both commands are timed until
     runc returns.
+  - Transparent huge pages make runc faster. `--huge-pages` sets them for runc and Tidepool alike.
   - Tidepool runs with its defaults, on one host with its own store, unless the part says
     otherwise. The frozen time is the daemon's own figure, `frozen_us`. A client on the daemon's
     socket measures all other times.
@@ -105,7 +106,7 @@ import workspace_part
 from figures import Figures
 from idle_part import PROGRAMS, measure_idle_turns
 from launcher import isolate_network, remove_directory
-from machine import BenchError, now_ms, run, say
+from machine import BenchError, now_ms, read_huge_pages, run, say, set_huge_pages
 from options import choose_from, choose_programs, find_directory
 from part import QUICK_ROUNDS_FACTOR, Part
 from workload import build_root
@@ -127,6 +128,8 @@ def parse_options() -> argparse.Namespace:
     add = parser.add_argument
     add("--json", action="store_true", help="end with one line of JSON")
     add("--without-shortcut", default="", metavar="NAMES", help="for all daemons, with commas")
+    huge_pages = "the whole machine's setting during the run; Debian has always [default: as it is]"
+    add("--huge-pages", choices=["always", "madvise", "never"], help=huge_pages)
     add("--parts", type=choose_from(PARTS), default=PARTS, help="with commas [default: all]")
     rounds = f"small and create take {QUICK_ROUNDS_FACTOR} times as many [default: 3]"
     add("--rounds", type=int, default=3, metavar="N", help=rounds)
@@ -247,6 +250,7 @@ def describe_run(options: argparse.Namespace) -> dict[str, object]:
         "rounds": options.rounds,
         "scale": options.scale,
         "without_shortcut": options.without_shortcut,
+        "huge_pages": options.huge_pages or read_huge_pages(),
         "kernel": platform.release(),
         "cpus": len(os.sched_getaffinity(0)),
         "runc": run("runc", "--version").split()[2],
@@ -263,7 +267,8 @@ def main() -> int:
     isolate_network()
     work = Path(tempfile.mkdtemp(prefix="tp-bench-", dir=options.dir or "/var/tmp"))
     try:
-        figures, errors = run_parts(options, work)
+        with set_huge_pages(options.huge_pages):
+            figures, errors = run_parts(options, work)
     finally:
         remove_directory(work)
     print(figures.format_table())

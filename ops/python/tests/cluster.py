@@ -2,6 +2,7 @@
 
 import os
 import socket
+import struct
 
 import pytest
 
@@ -18,6 +19,13 @@ def kill_sandbox(sandbox):
 
 def kill_host(sandbox):
     inject_fault(f"kill-host {sandbox.name}")
+
+
+def find_daemon(path):
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(path)
+        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+    return struct.unpack("3i", credentials)[0]
 
 
 def inject_fault(line):

@@ -24,7 +24,9 @@ def pytest_runtest_makereport():
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
     """Ends the whole run if a test still hangs well after its time-out."""
-    watchdog = threading.Timer(1.5 * float(item.config.getini("timeout")), abort_run, [item])
+    marker = item.get_closest_marker("timeout")
+    limit = marker.args[0] if marker else float(item.config.getini("timeout"))
+    watchdog = threading.Timer(1.5 * limit, abort_run, [item])
     if not item.config.getoption("usepdb"):
         watchdog.start()
     try:

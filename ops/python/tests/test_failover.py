@@ -4,11 +4,9 @@ import asyncio
 import hashlib
 import os
 import signal
-import socket
-import struct
 
 import pytest
-from cluster import HOSTS, IMAGE, SOCKETS, kill_host, long
+from cluster import HOSTS, IMAGE, SOCKETS, find_daemon, kill_host, long
 from counter import PORT, ask_counter, start_counter
 
 from tidepool import AsyncClient, ConflictError, FileEvent, Output, UnavailableError
@@ -91,13 +89,6 @@ async def test_host_killed_during_calls_runs_each_once(async_client, addresses, 
         assert (await resumed).text == (await anew).text == "waiting\n1\n"
         assert (await fed).text == f"waiting\n{hashlib.sha256(data).hexdigest()}  -\n"
         assert await sandbox.files.read("go") == data
-
-
-def find_daemon(path):
-    with socket.socket(socket.AF_UNIX) as connection:
-        connection.connect(path)
-        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
-    return struct.unpack("3i", credentials)[0]
 
 
 def test_host_killed_between_calls_keeps_files_processes_ports_and_watches(client, sandbox):

@@ -136,15 +136,17 @@ fn fleet_bench_starts_sandboxes_and_loses_a_host() {
     bench.args(["fleet", "--binaries"]);
     bench.arg(program("tidepool-host").with_file_name(""));
     let mut options = "--sandboxes=6 --hosts=3 --burst=9 --host-mib=128 --episodes=2".to_owned();
-    options += " --worker-episodes=3";
+    // The first fault hits a sandbox within seconds, and the next faults follow at once.
+    options += " --worker-episodes=4 --death-every=2";
     let mut figures = "start_cpu_ratio starts_per_s turns_per_s one_host_orphans".to_owned();
-    figures += " worker_episodes";
+    figures += " worker_episodes faults touched_share";
     if is_long_run() {
-        options += " --death-every=2 --rounds=1";
+        options += " --failover-episodes=1 --rounds=1";
         figures += " storm_ratio restores_per_orphan spread_ratio episodes worst_spread_ratio";
         figures += " episode_cpu_ratio network_start_cpu_many_ms churn_episodes";
+        figures += " failover_episodes";
     } else {
-        options += " --parts=failover,episodes";
+        options += " --parts=failover,episodes --faults=dead";
     }
     let report = run_command(bench, &options, &figures);
     assert_eq!(report["unmasked_wrong_rewards"], 0);
@@ -152,6 +154,7 @@ fn fleet_bench_starts_sandboxes_and_loses_a_host() {
         for field in ["wrong_rewards", "noticed_reruns", "churn_wrong_rewards"] {
             assert_eq!(report[field], 0, "{field}");
         }
+        assert_eq!(report["failover_unmasked_wrong_rewards"], 0);
     }
 }
 

@@ -11,7 +11,8 @@ parts:
   network  the CPU time that a network adds to a start and a removal, as one host fills
   cost     the CPU time of a whole episode, against release 0.5.0
   rewards  graded episodes while hosts die and are replaced, beside plain containers
-  episodes worker processes run episodes twice, without faults and under eleven kinds of them
+  episodes worker processes run episodes twice, without faults and under 14 kinds of them
+  needless the same with only failovers that have room at once, which should mask nothing
   notice   a spot host gets a notice of 30 s while commands run in its sandboxes
   churn    every host and every store node is replaced while episodes run
 
@@ -45,25 +46,44 @@ method:
     grade depends on a file and on the memory of a process. Every 20 s, the oldest of three hosts
     dies and a new host starts. Each episode also runs in a container of plain runc, which dies
     with the host on which the episode began and is not run again.
-  - `episodes`: 12 forked workers share one Python client. With `--ray`, the workers are those of
-    Ray. They solve 1,000 episodes that are drawn from fresh seeds. An episode may have a server in
-    bash, Python or Node.js, a connection to the outside, a filter on its output, a write of 48 MiB
-    and a fork for grading. In a quarter of them, an agent inside takes the steps from a model
-    server, with or without retries. The tests sleep for 1 s or 7 s, and may take 8 s longer.
-    Then all episodes run again, with one of these faults every 20 s:
+  - `episodes`: 36 forked workers share the Python client. With `--ray`, the workers are those of
+    Ray. They solve 1,000 episodes that are drawn from fresh seeds, and begin two a second.
+    The hosts have the shortcuts of Debian 12, and fetch only the used parts of the image.
+  - An episode begins in a new sandbox, in a fork or after a rollback. It may have a server in
+    bash, Python or Node.js, a connection to the outside, an agent inside with a model server, a
+    filter on its output, a file of the image that no host has fetched, and a fork for grading.
+    Its harness may sleep while a build runs in the background, poll for the build's file, cancel
+    the build's call, or kill a command. The tests sleep for 1 s or 7 s.
+  - Each time limit has exactly the manual's slack: 2.5 times the usual duration, and 7 s more.
+    A harness limits each call, or all steps together and then the grader. It takes the usual
+    durations from the undisturbed run. The tests' own limit and the sleep for a build follow
+    from the time for which those programs sleep.
+  - A harness reads the mask in one of four ways, and drops an episode whose mask is unknown:
+      handle                `sandbox.masked`, with a description after a call without a result
+      error                 the same, and `raise_on_mask`
+      description           the `mask` of a description
+      event                 the event `sandbox.removed`; after a time-out, it removes at once
+  - A tenth of the episodes try to mask themselves. They write to /dev/full, fill /dev/shm, reach
+    their limit of disk, memory, processes or CPUs, keep 64 threads, write 48 MiB or print 3 MiB.
+    `self_masked_episodes` counts those of them that are masked in the undisturbed run.
+  - Then all episodes run again. Every 20 s, one of these faults hits the host of some sandbox:
       dead, hung, cut_off   one of three hosts is gone for 8 s
+      no_room               a host dies, and the others take no sandbox for 16 s
+      failed_image          both servers of a host's image are killed
       pressure              three sandboxes outgrow a host's 512 MiB
       move                  all sandboxes of a host move
       restart               a daemon is killed, and starts again
       full_disk             other software fills a host's disk for 8 s
       leader                each store node stops in turn for 2.5 s
+      slow_store            for 14 s, the store works only for 40 ms after each pause of up to 2 s
       no_majority           two store nodes stop for 16 s
       neighbours            six sandboxes compute for 8 s
       killed_trainer        all workers are killed, and resume their episodes
-    A reward is wrong if any output or exit code differs from the first run, or a call raises. An
-    episode is touched if it ran during a fault on its host, or during one of the last four faults.
-    All shares are of all episodes, except `needless_masked_share`. That is the masked share of the
-    episodes that met only a failover, kept no connection, and did not differ.
+    A reward is wrong if any output or exit code differs from the first run, a time limit expires,
+    a polled file changes, or a call raises. An episode is touched if it ran during a fault on its
+    host, or during `no_room` or one of the last five faults. All shares are of all episodes.
+  - `needless`: Such twins meet `dead`, `hung` or `cut_off` every 11 s, until 50 episodes have met
+    a failover, kept no connection, and not differed. `needless_masked_share` is of those episodes.
   - In `storm`, 16 surviving daemons share the cores that serve 2 daemons in `failover`.
 """
 
@@ -88,15 +108,17 @@ from bursts import measure_bursts
 from cluster import Cluster, run_cluster
 from costs import measure_cost, measure_network
 from cpu_time import CountedCluster
-from episodes import find_interpreter, measure_episodes
-from faults import FaultyCluster
+from episodes import find_interpreter, measure_episodes, measure_needless
+from faults import KINDS
 from launcher import isolate_network, remove_directory
 from memory import measure_memory
 from rewards import measure_rewards
 from spot import SpotFleet, measure_churn, measure_notice
 from storms import Figures, add_sandboxes, measure_starts, measure_storm, measure_turns
 
-PARTS = "starts failover storm memory bursts network cost rewards episodes notice churn".split()
+TWINS = {"episodes": measure_episodes, "needless": measure_needless}
+PARTS = [*"starts failover storm memory bursts network cost rewards".split(), *TWINS]
+PARTS += ["notice", "churn"]
 FEW_HOSTS = 3
 # Each option with its default, its least value and its meaning.
 SIZES = {
@@ -104,9 +126,11 @@ SIZES = {
     "--hosts": (24, 3, "in storm"),
     "--burst": (24, 9, "the sandboxes in memory and bursts"),
     "--rounds": (5, 1, "the pairs of measurements in bursts, network and cost"),
-    "--host-mib": (512, 64, "the memory of each host in memory, bursts and episodes"),
+    "--host-mib": (512, 64, "the memory of each host in memory, bursts, episodes and needless"),
     "--episodes": (300, 1, "in rewards"),
     "--worker-episodes": (1000, 1, "in episodes"),
+    "--failover-episodes": (50, 1, "the least number for the share in needless"),
+    "--start-every-ms": (500, 1, "between two starts in episodes and needless"),
     "--death-every": (20, 1, "the seconds between two faults in rewards and episodes"),
 }
 
@@ -126,6 +150,8 @@ def parse_options() -> argparse.Namespace:
     text = "sandboxes get no network, except in the parts network and cost"
     add("--no-network", action="store_true", help=text)
     add("--logs", type=find_directory, metavar="DIR", help="gets the logs of the daemons")
+    text = "of episodes, with commas [default: all]"
+    add("--faults", type=choose_from(list(KINDS)), default=list(KINDS), help=text)
     add("--ray", action="store_true", help="the workers of episodes are those of Ray")
     for flag, (default, _, text) in SIZES.items():
         add(flag, type=int, default=default, metavar="N", help=f"{text} [default: {default}]")
@@ -175,12 +201,8 @@ def measure(part: str, options: argparse.Namespace, directory: Path, root: Path)
             if part == "churn":
                 return measure_churn(fleet)
             return measure_notice(fleet, max(options.sandboxes // 12, 1))
-    if part == "episodes":
-        faulty = FaultyCluster(
-            options.binaries, directory, options.host_mib, not options.no_network
-        )
-        with run_cluster(faulty, options.root_with_node, FEW_HOSTS):
-            return measure_episodes(faulty, options)
+    if part in TWINS:
+        return TWINS[part](options, directory)
     hosts = options.hosts if part == "storm" else FEW_HOSTS
     is_limited = part in ("memory", "bursts")
     limits = [f"--total-memory={options.host_mib}MiB"] if is_limited else []
@@ -243,7 +265,7 @@ def main() -> int:
         raise BenchError("the benchmark runs sandboxes, so it needs root")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     root = make_root("lean")
-    if "episodes" in options.parts:
+    if TWINS.keys() & options.parts:
         options.interpreter = find_interpreter(options.ray)
         options.root_with_node = make_root("node")
     if "cost" in options.parts:
@@ -256,6 +278,7 @@ def main() -> int:
     if options.json:
         sizes = {"sandboxes": options.sandboxes, "hosts": options.hosts}
         sizes |= {"network": not options.no_network, "ray": options.ray}
+        sizes["all_faults"] = KINDS.keys() == set(options.faults)
         print(json.dumps({**figures, **sizes, "errors": errors}))
     return 1 if errors else 0
 

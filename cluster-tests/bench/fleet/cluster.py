@@ -46,6 +46,7 @@ class Cluster:
         self.binaries, self.directory = binaries, directory
         self.has_network = has_network
         """Whether a sandbox gets a network, unless its creation says otherwise."""
+        self.fetches_whole_images = True
         self.living: dict[str, Api] = {}
         self.store_pids: list[int] = []
         self.store_addresses = [choose_address() for _ in range(3)]
@@ -159,9 +160,11 @@ def run_cluster(cluster: C, root: Path, hosts: int) -> Iterator[C]:
         cluster.ask(lambda api: api.import_image(IMAGE, root))
         run_all(lambda name: cluster.create(f"first-on-{name}", name, host=name), cluster.living, 4)
         run_all(lambda name: cluster.remove(f"first-on-{name}"), cluster.living)
-        # Otherwise the fetch of the image would count as the cost of the first starts.
-        images = [file.parent for file in cluster.directory.glob("*/state/images/*/image.erofs")]
-        wait_until("the image is fetched", lambda: all((at / "complete").exists() for at in images))
+        if cluster.fetches_whole_images:
+            # Otherwise the fetch of the image would count as the cost of the first starts.
+            images = cluster.directory.glob("*/state/images/*/image.erofs")
+            marks = [image.with_name("complete") for image in images]
+            wait_until("the image is fetched", lambda: all(mark.exists() for mark in marks))
         say(f"{hosts} hosts are ready")
         yield cluster
     except BenchError as error:

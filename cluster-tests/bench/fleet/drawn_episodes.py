@@ -1,17 +1,20 @@
-"""Draws episodes as graders write them. An episode prints the same text whenever nothing disturbs
-it, and its grader always ends with 0."""
+"""Draws episodes as graders and harnesses write them. An episode prints the same text whenever
+nothing disturbs it, and its grader always ends with 0. `harnesses.py` plays the episodes."""
 
 import random
 import shlex
-from dataclasses import dataclass
+from typing import TypeVar
 
 from outside_servers import MODEL_PORT, OUTSIDE_ADDRESS, OUTSIDE_PORT
+from plans import Episode, Step, add_slack
+from tricks import MIB, TRICKS
+
+T = TypeVar("T")
 
 # The tests sleep for one of these times. The longer tests still run when a host loses its lease.
 TEST_TIMES_S = [1, 7]
-# Their time limit adds this slack for a freeze or a wait that does not mask.
-SLACK_S = 8
-WRITTEN_MIB = 48
+BUILD_TIMES_S = [1, 2, 4]
+DISK_BYTES = 256 * MIB
 
 # Each server counts its requests in memory. Its argument says how it asks the outside.
 PYTHON_SERVER = f"""import socket, sys
@@ -71,19 +74,8 @@ FILTERS = [
 ]
 
 
-@dataclass(frozen=True)
-class Episode:
-    task: str
-    """The content of `task.py`, which a step mends."""
-    steps: list[str]
-    grader: str
-    server: str
-    agent: str | None
-    """The kind of the agent inside, which takes all steps in one command."""
-    model_servers: list[str]
-    has_network: bool
-    keeps_connection: bool
-    is_graded_in_fork: bool
+def choose(dice: random.Random, weights: dict[T, int]) -> T:
+    return dice.choices(list(weights), list(weights.values()))[0]
 
 
 def script_server(server: str, connects: str, streams: str) -> tuple[str, str]:
@@ -98,45 +90,88 @@ def script_server(server: str, connects: str, streams: str) -> tuple[str, str]:
     return start, "cat </dev/tcp/127.0.0.1/80"
 
 
-def draw_episode(seed: int, may_have_network: bool) -> Episode:
-    dice = random.Random(seed)
-    [server] = dice.choices(["none", "shell", "python", "node"], [45, 20, 25, 10])
-    has_network = may_have_network and server in ("python", "node")
-    connects = dice.choice(["never", "anew", "kept"]) if has_network else "never"
-    first, second = dice.randrange(3, 99), dice.randrange(3, 99)
-    steps, tests = ["sed -i 's/+/*/' task.py"], ["python3 task.py"]
-    expected = [str(first * second)]
-    if server != "none":
-        start, ask = script_server(server, connects, dice.choice(["", ">/dev/null 2>&1"]))
-        steps = [f"{start}\n{ask}", f"{steps[0]}; {ask}"]
-        tests.append(ask)
-        expected.append("3:42")
-    if dice.random() < 0.25:
-        tests.append(f"head -c {WRITTEN_MIB}M /dev/zero >data; wc -c <data; rm data")
-        expected.append(str(WRITTEN_MIB << 20))
+def draw_side_work(dice: random.Random) -> tuple[list[Step], bool]:
+    """Draws steps whose command outlives its call. Also tells whether they build a file."""
+    seconds = dice.choice(BUILD_TIMES_S)
+    # Each run of the build writes another text, so a reader notices a second run.
+    build = f"sleep {seconds}; echo $SRANDOM >draft; mv draft built"
+    start = Step("run", f"({build}) >/dev/null 2>&1 &")
+    sleep = Step("sleep", seconds=add_slack(seconds))
+    match choose(dice, {"none": 60, "sleep": 14, "poll": 14, "abandon": 6, "kill": 6}):
+        case "sleep":
+            return [start, sleep], True
+        case "poll":
+            return [start, Step("poll", "/root/built", seconds=3)], True
+        case "abandon":
+            return [Step("abandon", f"echo begun; {build}"), sleep], True
+        case "kill":
+            return [Step("kill", "sleep 600", seconds=seconds)], False
+    return [], False
+
+
+def draw_grader(dice: random.Random, tests: dict[str, str]) -> str:
+    """`tests` has the expected output of each test."""
     seconds = dice.choice(TEST_TIMES_S)
-    suite = "; ".join([f"for _ in 1 2 3 4; do sleep {seconds / 4}; done", *tests])
+    suite = "; ".join([f"for _ in 1 2; do sleep {seconds / 2}; done", *tests])
     grader = [
         "echo START >&2",
-        f"said=$(timeout {seconds + SLACK_S} bash -c {shlex.quote(suite)} | xargs)",
-        f'[ "$said" = "{" ".join(expected)}" ]; echo "$said: reward $((! $?))"',
+        f"said=$(timeout {add_slack(seconds)} bash -c {shlex.quote(suite)} | xargs)",
+        f'[ "$said" = "{" ".join(tests.values())}" ]; echo "$said: reward $((! $?))"',
         "echo END >&2",
     ]
     if dice.random() < 0.3:
         grader.insert(0, f"exec > >({dice.choice(FILTERS)}) 2>&1")
-    # A fork has no connection of its parent, whatever the machines do.
-    is_graded_in_fork = connects != "kept" and dice.random() < 0.15
-    agent = dice.choice(list(AGENT_RETRIES)) if may_have_network and dice.random() < 0.25 else None
+    return "\n".join(grader)
+
+
+def draw_episode(seed: int, may_have_network: bool) -> Episode:
+    dice = random.Random(seed)
+    server = choose(dice, {"none": 74, "shell": 12, "python": 12, "node": 2})
+    has_network = may_have_network and server in ("python", "node")
+    connects = dice.choice(["never", "anew", "kept"]) if has_network else "never"
+    agent = dice.choice(list(AGENT_RETRIES)) if may_have_network and dice.random() < 0.12 else None
+    origin = choose(dice, {"creation": 76, "fork": 12, "rollback": 12})
+    first, second = dice.randrange(3, 99), dice.randrange(3, 99)
+    setup = f"echo 'echo $(({first} + {second}))' >task.sh"
+    scripts, tests = ["sed -i 's/+/*/' task.sh"], {"sh task.sh": str(first * second)}
+    if server != "none":
+        start, ask = script_server(server, connects, dice.choice(["", ">/dev/null 2>&1"]))
+        scripts = [f"{scripts[0]}; {ask}"]
+        tests[ask] = "3:42"
+        # A fork or a rollback ends each connection, whatever the machines do.
+        if origin == "creation" or connects == "kept":
+            scripts.insert(0, f"{start}\n{ask}")
+        else:
+            setup += f"\n{start}\n{ask}"
     if agent:
-        steps = [shlex.join(["python3", "-Sc", AGENT, str(AGENT_RETRIES[agent]), *steps])]
+        scripts = [shlex.join(["python3", "-Sc", AGENT, str(AGENT_RETRIES[agent]), *scripts])]
+    steps = [Step("run", script) for script in scripts]
+    limits: dict[str, float] = {"disk_bytes": DISK_BYTES}
+    # A sandbox's own limits could end its server.
+    trick = dice.choice(list(TRICKS)) if server == "none" and dice.random() < 0.15 else None
+    if trick:
+        steps.append(Step("run", TRICKS[trick].script))
+        limits |= TRICKS[trick].limits
+    side_work, builds = draw_side_work(dice)
+    if builds:
+        tests["ls built"] = "built"
+    reads_input = dice.random() < 0.4
+    if reads_input:
+        tests['md5sum <$INPUT | grep -c "${INPUT##*/}"'] = "1"
     return Episode(
-        task=f"print({first} + {second})\n",
-        steps=steps,
-        grader="\n".join(grader),
+        origin=origin,
+        setup=setup,
+        steps=steps + side_work,
+        grader=draw_grader(dice, tests),
+        is_graded_in_fork=connects != "kept" and dice.random() < 0.08,
+        limits_each_call=dice.random() < 0.5,
+        recipe=dice.choice(["handle", "error", "description", "event"]),
+        limits=limits,
+        reads_input=reads_input,
         server=server,
         agent=agent,
+        trick=trick,
         model_servers=[MODEL_SERVER] if agent else [],
         has_network=has_network or bool(agent),
         keeps_connection=connects == "kept",
-        is_graded_in_fork=is_graded_in_fork,
     )

@@ -1,9 +1,10 @@
-"""A trainer's worker processes, for the part `episodes`. A killed worker starts again.
+"""A trainer's worker processes, for the twins. A killed worker starts again.
 
 `episodes.py` runs this program with an interpreter that has the Python client. The directory in its
 argument has `task.json`, and gets a file for each worker and each episode.
 """
 
+import fcntl
 import importlib
 import json
 import multiprocessing
@@ -13,18 +14,17 @@ import signal
 import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import tidepool
+from tidepool.blocking import wait_for
 
-WORKERS = 12
-THINKING_S = 0.5
-TIME_LIMIT_S = 60
-TTL_S = 60
-DISK_BYTES = 256 << 20
+from harnesses import Harness, list_usable_removals
+from plans import Assignment, parse_assignment
+
+# Most of them sleep, or wait for their turn to begin an episode.
+WORKERS = 36
 
 
 def save(file: Path, document: object) -> None:
@@ -32,74 +32,42 @@ def save(file: Path, document: object) -> None:
     draft.replace(file)
 
 
-def run_script(sandbox: tidepool.Sandbox, script: str, key: str) -> str:
-    """Returns both streams in the order of their arrival, and the exit code."""
-    time.sleep(THINKING_S)
-    argv, said = ["bash", "-c", f"cd /root\n{script}"], b""
-    for event in sandbox.stream(argv, timeout=TIME_LIMIT_S, key=key, refuse_undone=True):
-        match event:
-            case tidepool.Started():
-                said = b""
-            case tidepool.Output(_, data):
-                said += data
-            case tidepool.Exit():
-                said += b"code %d\n" % event.code
-    return said.decode(errors="replace")
+def wait_for_turn(directory: Path, gap_s: float) -> None:
+    """Spaces the starts of all workers. In a burst, undisturbed episodes would mask each other."""
+    with (directory / "turn").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        time.sleep(gap_s)
 
 
-def play(client: tidepool.Client, episode: Any, start: Path) -> dict[str, Any]:
-    name, has_network = episode["name"], episode["has_network"]
-    handles, output = [], ""
-    try:
-        sandbox = client.create(
-            episode["image"],
-            name=name,
-            key=name,
-            labels={"episode": name},
-            network=has_network,
-            private_networks=has_network,
-            model_at=episode["model_servers"],
-            disk_bytes=DISK_BYTES,
-            ttl=TTL_S,
-            on_expiry="remove",
-            wait=600,
-        )
-        handles.append(sandbox)
-        save(start, {"host": sandbox.describe().host} | json.loads(start.read_text()))
-        # A host of 0.6 knows no take-over.
-        with suppress(tidepool.NotFoundError):
-            sandbox.take_over()
-        sandbox.files.write("/root/task.py", episode["task"], key="task")
-        for index, step in enumerate(episode["steps"]):
-            output += run_script(sandbox, step, f"step-{index}")
-        if episode["is_graded_in_fork"]:
-            handles.append(sandbox.fork(name=f"{name}.fork", key="fork", wait=600))
-        output += run_script(handles[-1], episode["grader"], "grade")
-    except tidepool.TidepoolError as error:
-        output += f"failed: {error}"
-    incidents = [one for handle in handles for one in handle.incidents]
-    return {
-        "output": output,
-        # A trainer that grades in a fork asks only that fork.
-        "masked": any(handle.masked for handle in handles[-1:]),
-        "incidents": sorted({one.kind for one in incidents}),
-        "mask": {one.kind: one.message for one in incidents if one.masked},
-    }
-
-
-def run_episode(client: tidepool.Client, directory: Path, episode: Any) -> None:
-    start, end = (directory / f"{episode['name']}.{suffix}" for suffix in ("start", "end"))
-    if not start.exists():
-        save(start, {"began": time.time()})
+def run_episode(
+    clients: dict[bool, tidepool.AsyncClient], directory: Path, gap_s: float, own: Assignment
+) -> None:
+    start, end = (directory / f"{own.name}.{suffix}" for suffix in ("start", "end"))
     (directory / f"{os.getpid()}.worker").touch()
+    if not start.exists():
+        wait_for_turn(directory, gap_s)
+        save(start, {"began": time.time()})
+
+    def note_host(host: str | None) -> None:
+        save(start, {"host": host} | json.loads(start.read_text()))
+
+    client = clients[own.episode.recipe == "error"]
     if not end.exists():
-        outcome = play(client, episode, start)
+        outcome = wait_for(Harness(client, own).play(note_host))
         save(end, outcome | json.loads(start.read_text()) | {"ended": time.time()})
     # A removal frees the keys, so it comes after the outcome is saved.
-    client.remove_sandboxes(labels={"episode": episode["name"]})
+    wait_for(client.remove_sandboxes(labels={"episode": own.name}))
 
 
-def run_forked(run: Callable[[Any], None], episodes: list[Any]) -> None:
+def add_masks_of_removals(client: tidepool.AsyncClient, ends: list[Path]) -> None:
+    outcomes = {end: json.loads(end.read_text()) for end in ends}
+    ids = {outcome["sandbox"] for outcome in outcomes.values()}
+    usable = wait_for(list_usable_removals(client, ids))
+    for end, outcome in outcomes.items():
+        save(end, outcome | {"masked": outcome["sandbox"] not in usable})
+
+
+def run_forked(run: Callable[[Assignment], None], episodes: list[Assignment]) -> None:
     context = multiprocessing.get_context("fork")
     finished = context.RawArray("i", WORKERS)
 
@@ -123,17 +91,23 @@ def run_forked(run: Callable[[Any], None], episodes: list[Any]) -> None:
 
 def main(directory: Path) -> None:
     task = json.loads((directory / "task.json").read_text())
-    client = tidepool.Client(task["hosts"])
+    episodes = [parse_assignment(fields) for fields in task["episodes"]]
+    clients = {
+        raises: tidepool.AsyncClient(task["hosts"], raise_on_mask=raises)
+        for raises in (False, True)
+    }
     # The workers get a client that has been used.
-    client.list_sandboxes()
-    run = partial(run_episode, client, directory)
+    wait_for(clients[False].list_sandboxes())
+    run = partial(run_episode, clients, directory, task["gap_s"])
     if task["uses_ray"]:
         ray = importlib.import_module("ray")
         ray.init(num_cpus=WORKERS, include_dashboard=False, _node_ip_address="127.0.0.1")
         remote = ray.remote(max_retries=-1)(lambda episode: run(episode))
-        ray.get([remote.remote(episode) for episode in task["episodes"]])
+        ray.get([remote.remote(episode) for episode in episodes])
     else:
-        run_forked(run, task["episodes"])
+        run_forked(run, episodes)
+    names = [own.name for own in episodes if own.episode.recipe == "event"]
+    add_masks_of_removals(clients[False], [directory / f"{name}.end" for name in names])
 
 
 if __name__ == "__main__":

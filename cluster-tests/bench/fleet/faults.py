@@ -1,4 +1,4 @@
-"""The faults that the part `episodes` draws. Each one ends by itself."""
+"""The faults that the twins meet. Each one ends by itself."""
 
 import os
 import random
@@ -7,12 +7,12 @@ import shutil
 import signal
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from http.client import HTTPException
 from pathlib import Path
 
-from machine import BenchError, run
+from machine import BenchError, run, say
 
 from cluster import Cluster, run_all
 from launcher import wait_until
@@ -23,9 +23,14 @@ OUTAGE_S = 8
 STOP_S = 2.5
 # Hosts freeze their sandboxes for longer than the graders' own time limits.
 STORE_OUTAGE_S = 16
+# It is longer than the slack of most time limits.
+NO_ROOM_S = 16
+# A slow store works for a moment after each pause. No pause lasts as long as a lease.
+SLOW_STORE_S, STORE_PAUSES_S, STORE_WORK_S = 14, [0.4, 1, 2], 0.04
 HOGS = 3
 NEIGHBOURS = 6
 HOST_DISK = "16G"
+DEBIAN_12 = "--without-shortcut=write-tracking,lazy-memory,shared-contents"
 # It is less than a host keeps for itself.
 FREE_ON_FULL_DISK = 400 << 20
 
@@ -45,7 +50,9 @@ class FaultyCluster(Cluster):
     """Each host has a disk of its own, so that one of the disks can fill."""
 
     def __init__(self, binaries: Path, directory: Path, host_mib: int, has_network: bool) -> None:
-        super().__init__(binaries, directory, [f"--total-memory={host_mib}MiB"], has_network)
+        options = [f"--total-memory={host_mib}MiB", DEBIAN_12, "--image-fetch=used"]
+        super().__init__(binaries, directory, options, has_network)
+        self.fetches_whole_images = False
         self.host_mib = host_mib
         self.trainer_directory = directory
 
@@ -60,6 +67,21 @@ class FaultyCluster(Cluster):
 def kill_host(cluster: Cluster, host: str) -> None:
     cluster.kill_hosts([host])
     time.sleep(OUTAGE_S)
+    cluster.start_host(host)
+
+
+def kill_host_without_room(cluster: Cluster, host: str) -> None:
+    """Drains the other hosts before the dead host's lease ends, so that its sandboxes wait."""
+
+    def set_state(name: str, state: str) -> None:
+        cluster.ask(lambda api: api.call("POST", f"hosts/{name}/state", {"state": state}))
+
+    cluster.kill_hosts([host])
+    with ExitStack() as drains:
+        for name in cluster.living:
+            drains.callback(set_state, name, "active")
+            set_state(name, "draining")
+        time.sleep(NO_ROOM_S)
     cluster.start_host(host)
 
 
@@ -147,6 +169,32 @@ def stop_majority(cluster: Cluster, _host: str) -> None:
         stop_process(second, STORE_OUTAGE_S)
 
 
+def slow_store(cluster: Cluster, _host: str) -> None:
+    pause_s, end = random.choice(STORE_PAUSES_S), time.monotonic() + SLOW_STORE_S
+    while time.monotonic() < end:
+        with ExitStack() as stopped:
+            for pid in cluster.store_pids:
+                stopped.enter_context(keep_stopped(pid))
+            time.sleep(pause_s)
+        time.sleep(STORE_WORK_S)
+
+
+def fail_image(cluster: Cluster, host: str) -> None:
+    """Kills the servers of the host's image, which work in the image's directory."""
+    images = cluster.directory / host / "state/fs/images"
+    servers = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if (process / "cwd").readlink().is_relative_to(images):
+                servers.append(int(process.name))
+    if not servers:
+        say(f"{host} has no server of an image to kill")
+    for pid in servers:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    time.sleep(OUTAGE_S)
+
+
 def fill_disk(cluster: Cluster, host: str) -> None:
     filler = cluster.directory / host / "state/filler"
     free = shutil.disk_usage(filler.parent).free
@@ -187,9 +235,12 @@ OF_ONE_HOST: dict[str, Callable[[FaultyCluster, str], None]] = {
     "move": move_sandboxes,
     "restart": restart_daemon,
     "full_disk": fill_disk,
+    "failed_image": fail_image,
 }
 KINDS = OF_ONE_HOST | {
+    "no_room": kill_host_without_room,
     "leader": change_leaders,
+    "slow_store": slow_store,
     "no_majority": stop_majority,
     "neighbours": run_neighbours,
     "killed_trainer": kill_trainer,
@@ -197,8 +248,13 @@ KINDS = OF_ONE_HOST | {
 FAILOVERS = frozenset(["dead", "hung", "cut_off"])
 
 
-def strike(cluster: FaultyCluster, kind: str, host: str) -> Fault:
-    there = [own["name"] for own in cluster.list_sandboxes() if own.get("host") == host]
-    episodes, began = frozenset(name.removesuffix(".fork") for name in there), time.time()
+def strike(cluster: FaultyCluster, kind: str) -> Fault | None:
+    """Hits the host of a random sandbox. Does nothing while no sandbox runs."""
+    listed = [own for own in cluster.list_sandboxes() if own.get("host") in cluster.living]
+    if not listed:
+        return None
+    host = random.choice(listed)["host"]
+    episodes = frozenset(own["name"].partition(".")[0] for own in listed if own["host"] == host)
+    began = time.time()
     KINDS[kind](cluster, host)
     return Fault(kind, host if kind in OF_ONE_HOST else None, episodes, began, time.time())

@@ -1,4 +1,4 @@
-"""The servers outside of all hosts, for the part `episodes`: a database and a model."""
+"""The servers outside of all hosts, for the twins: a database and a model."""
 
 import http.server
 import json
@@ -65,3 +65,5 @@ def serve_outside() -> Iterator[None]:
         for server in servers:
             server.shutdown()
             server.server_close()
+        # A further part adds this link again.
+        run("ip", "link", "delete", "outside")

@@ -6,8 +6,8 @@ from typing import Any
 
 from machine import BenchError, say
 
-from drawn_episodes import Episode
 from faults import FAILOVERS, KINDS, Fault
+from plans import Episode
 
 Outcome = dict[str, Any]
 
@@ -26,8 +26,17 @@ class Twins:
         return bool(self.calm["output"] != self.harmed["output"])
 
     @property
+    def is_solved(self) -> bool:
+        return "reward 1" in self.calm["output"]
+
+    @property
     def is_masked(self) -> bool:
         return bool(self.harmed["masked"])
+
+    @property
+    def has_unmasked_wrong_reward(self) -> bool:
+        # A masked twin is no measure.
+        return self.differ and not self.is_masked and not self.calm["masked"]
 
     @property
     def has_met_only_failover(self) -> bool:
@@ -43,31 +52,46 @@ def list_touching(faults: list[Fault], name: str, outcome: Outcome) -> frozenset
     return frozenset(fault.kind for fault in faults if touches(fault))
 
 
-def count_figures(pairs: list[Twins]) -> dict[str, float]:
-    # A masked twin is no measure.
-    wrong = [one for one in pairs if one.differ and not one.is_masked and not one.calm["masked"]]
-    unsolved = [one for one in pairs if "reward 1" not in one.calm["output"]]
-    if len(unsolved) == len(pairs):
+def report(finding: str, found: list[Twins]) -> int:
+    """Prints each of these twins, and returns their number."""
+    for one in found:
+        what = f"seed {one.seed}, {one.episode.summarize()}, {sorted(one.faults)}"
+        say(f"{finding}: {what}: {one.calm} against {one.harmed}")
+    return len(found)
+
+
+def count_wrong(pairs: list[Twins]) -> int:
+    if not any(one.is_solved for one in pairs):
         raise BenchError(f"no undisturbed episode was solved: {pairs[0].calm['output']}")
+    return report("wrong, and not masked", [one for one in pairs if one.has_unmasked_wrong_reward])
+
+
+def count_needless(pairs: list[Twins]) -> dict[str, float]:
     failed_over = [one for one in pairs if one.has_met_only_failover]
-    needless = [one for one in failed_over if one.is_masked]
-    calm_masked = [one for one in pairs if one.calm["masked"]]
-    findings = {"wrong, and not masked": wrong, "needlessly masked": needless}
-    for what, found in (findings | {"masked when calm": calm_masked}).items():
-        for one in found:
-            say(f"{what}: seed {one.seed}, {sorted(one.faults)}: {one.calm} against {one.harmed}")
-    say(f"masks: {dict(Counter(kind for one in pairs for kind in one.harmed['mask']))}")
+    needless = report("needlessly masked", [one for one in failed_over if one.is_masked])
     say(f"servers after only a failover: {dict(Counter(o.episode.server for o in failed_over))}")
+    return {
+        "failover_episodes": len(failed_over),
+        "needless_masked_share": needless / len(failed_over),
+        "failover_unmasked_wrong_rewards": count_wrong(pairs),
+    }
+
+
+def count_figures(pairs: list[Twins]) -> dict[str, float]:
+    wrong = count_wrong(pairs)
+    unsolved = [one for one in pairs if not one.is_solved and not one.calm["masked"]]
+    calm_masked = [one for one in pairs if one.calm["masked"]]
+    say(f"masks: {dict(Counter(kind for one in pairs for kind in one.harmed['mask']))}")
     differing = Counter(one.episode.agent for one in pairs if one.differ)
     say(f"agents: {dict(Counter(one.episode.agent for one in pairs))}; differ: {dict(differing)}")
     figures: dict[str, float] = {
         "worker_episodes": len(pairs),
         "differing_episodes": sum(one.differ for one in pairs),
-        "unmasked_wrong_rewards": len(wrong),
-        "calm_wrong_rewards": sum(not one.calm["masked"] for one in unsolved),
-        "calm_masked_share": len(calm_masked) / len(pairs),
-        "failover_episodes": len(failed_over),
-        "needless_masked_share": len(needless) / max(len(failed_over), 1),
+        "unmasked_wrong_rewards": wrong,
+        "calm_wrong_rewards": report("unsolved when calm", unsolved),
+        "calm_masked_share": report("masked when calm", calm_masked) / len(pairs),
+        "tricky_episodes": sum(bool(one.episode.trick) for one in pairs),
+        "self_masked_episodes": sum(bool(one.episode.trick) for one in calm_masked),
         "touched_share": sum(bool(one.faults) for one in pairs) / len(pairs),
         "masked_share": sum(one.is_masked for one in pairs) / len(pairs),
     }

@@ -93,6 +93,8 @@ def fill_in_figures(output: str) -> None:
         raise ManualError("this run has --workspace-files, and the page needs the default")
     if result.get("network") is False or result.get("ray"):
         raise ManualError("this run has --no-network or --ray, and the tables need the default")
+    if result.get("all_faults") is False:
+        raise ManualError("this run has --faults, and the tables need the default")
     if result.get("without_shortcut"):
         raise ManualError("this run has --without-shortcut, and the tables need the default")
     page = ROOT / "docs/benchmarks.md"

@@ -62,8 +62,8 @@ def serve_outside() -> Iterator[None]:
         run("ip", "link", "set", "outside", "up")
         yield
     finally:
+        # A further part adds this link again. After the servers' end, it goes at an unknown time.
+        run("ip", "link", "delete", "outside")
         for server in servers:
             server.shutdown()
             server.server_close()
-        # A further part adds this link again.
-        run("ip", "link", "delete", "outside")

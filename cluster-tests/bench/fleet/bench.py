@@ -82,7 +82,7 @@ method:
     A reward is wrong if any output or exit code differs from the first run, a time limit expires,
     a polled file changes, or a call raises. An episode is touched if it ran during a fault on its
     host, or during `no_room` or one of the last five faults. All shares are of all episodes.
-  - `needless`: Such twins meet `dead`, `hung` or `cut_off` every 11 s, until 50 episodes have met
+  - `needless`: Such twins meet `dead`, `hung` or `cut_off` every 15 s, until 50 episodes have met
     a failover, kept no connection, and not differed. `needless_masked_share` is of those episodes.
   - In `storm`, 16 surviving daemons share the cores that serve 2 daemons in `failover`.
 """

@@ -33,7 +33,7 @@ HOSTS = 3
 INPUT_BYTES = 64 << 10
 MOST_INPUTS = 900
 # With these two values, one round of `needless` usually has enough failovers.
-FAILOVER_EVERY_S = 11
+FAILOVER_EVERY_S = 15
 EPISODES_PER_FAILOVER = 5
 MOST_ROUNDS = 10
 

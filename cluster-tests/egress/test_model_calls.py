@@ -282,7 +282,7 @@ def test_slow_stream_sends_keep_alives_that_delay_no_command(host, create, model
 open("/heard", "wb").write(stream.readline())
 print(stream.read().split()[-1].decode())"""
     command = box.start(build_agent(lines))
-    assert box.exec("until [ -s /heard ]; do sleep .1; done; cat /heard").text == ": keep-alive\n"
+    assert box.exec("until [ -s /heard ]; do sleep .1; done; cat /heard").text == "\n"
     with box.fork() as fork:
         assert list_mask(fork.exec("true")) == ["call_cut"]
     model.released.set()

@@ -223,9 +223,10 @@ class Handler(SimpleHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    def stream(self, kind: str, parts: Iterable[bytes], pause: Callable[[], object]) -> None:
+    def stream(self, kind: str | None, parts: Iterable[bytes], pause: Callable[[], object]) -> None:
         self.send_response(200)
-        self.send_header("Content-Type", kind)
+        if kind:
+            self.send_header("Content-Type", kind)
         self.send_header("Transfer-Encoding", "chunked")
         self.end_headers()
         for part in parts:

@@ -39,6 +39,10 @@ pub(crate) struct Reservation {
 }
 
 impl Reservation {
+    pub(crate) fn has_most_of_budget(&self) -> bool {
+        self.bytes > self.budget.limit / 2
+    }
+
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), ProxyError> {
         let MemoryBudget { limit, used } = &*self.budget;
         if used.fetch_add(bytes, Ordering::Relaxed) + bytes > *limit {

@@ -1,9 +1,11 @@
 //! Passes the response of a turn to its client, as its [`AnswerGate`] allows. `turns` runs one
 //! [`Delivery`] for each request.
 
+use std::iter::once;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::{StreamExt, stream};
 use http::{Response, header, response};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
@@ -14,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::api::ModelApi;
 use crate::framing::Framing;
 use crate::generation::Completion;
+use crate::overflow::Overflow;
 use crate::sent_calls::Call;
 use crate::{Answer, AnswerGate, AnswerHead, Body, ProxyError};
 
@@ -25,7 +28,15 @@ const HEAD_TIME: Duration = Duration::from_secs(5);
 const NOTICED_TIME: Duration = Duration::from_secs(2);
 
 /// A part of a body. `Ok(None)` is its regular end.
-type Part = std::io::Result<Option<Bytes>>;
+type Part = std::io::Result<Option<Pieces>>;
+/// The HTTP server takes each piece when its client has room for it.
+type Pieces = Box<dyn Iterator<Item = std::io::Result<Bytes>> + Send>;
+
+/// The held end of a body.
+struct Rest {
+    bytes: Bytes,
+    overflow: Option<Overflow>,
+}
 
 /// The response as its client gets it. Dropping it, or the body that it yields, is hanging up.
 pub(crate) struct PendingResponse {
@@ -37,15 +48,17 @@ impl PendingResponse {
     pub(crate) async fn wait(self) -> Result<Response<Body>, ProxyError> {
         let stopped = |_| ProxyError::Withheld("the proxy is shutting down".into());
         let head = self.head.await.map_err(stopped)??;
-        let parts = futures::stream::unfold(self.parts, |mut parts| async {
+        let parts = stream::unfold(self.parts, |mut parts| async {
             let part = parts.recv().await?.transpose()?;
             if part.is_err() {
                 // Lets the server send the earlier parts before the error ends the connection.
                 tokio::task::yield_now().await;
             }
-            Some((part.map(Frame::data), parts))
+            let pieces: Pieces = part.unwrap_or_else(|e| Box::new(once(Err(e))));
+            Some((stream::iter(pieces), parts))
         });
-        let body = StreamBody::new(parts).boxed_unsync();
+        let frames = parts.flatten().map(|piece| piece.map(Frame::data));
+        let body = StreamBody::new(frames).boxed_unsync();
         Ok(Response::from_parts(head, body))
     }
 }
@@ -87,7 +100,7 @@ impl Client {
 
     fn send(&mut self, data: Bytes) {
         if !data.is_empty() {
-            let _ = self.parts.send(Ok(Some(data)));
+            let _ = self.parts.send(Ok(Some(Box::new(once(Ok(data))))));
             self.heard_at = Instant::now();
             self.keep_alive_at = self.heard_at + KEEP_ALIVE_TIME;
         }
@@ -110,9 +123,13 @@ impl Client {
         self.keep_alive_at = Instant::now() + KEEP_ALIVE_TIME;
     }
 
-    fn send_end(&mut self, rest: Bytes) {
+    fn send_end(&mut self, rest: Rest) {
         self.send_head();
-        self.send(rest);
+        self.send(rest.bytes);
+        if let Some(overflow) = rest.overflow {
+            let pieces = overflow.into_pieces();
+            let _ = (self.parts).send(pieces.map(|own| Some(Box::new(own) as Pieces)));
+        }
         let _ = self.parts.send(Ok(None));
     }
 
@@ -123,7 +140,10 @@ impl Client {
         } else if let ProxyError::Refused(refusal) = &error
             && let Some(event) = self.framing.build_error(self.api, refusal)
         {
-            self.send_end(event);
+            self.send_end(Rest {
+                bytes: event,
+                overflow: None,
+            });
         } else {
             let _ = self.parts.send(Err(std::io::Error::other(error)));
         }
@@ -205,22 +225,23 @@ impl<G: AnswerGate> Delivery<G> {
     }
 
     /// Sends text once the sandbox is captured. Returns the rest once the agent may act on it.
-    async fn pass_response(&mut self) -> Result<Bytes, ProxyError> {
+    async fn pass_response(&mut self) -> Result<Rest, ProxyError> {
         let head = self.call.generation.wait_for_head().await?;
         let to_journal = head.status.is_success().then(|| AnswerHead::new(&head));
         self.client.framing = Framing::from_headers(&head.headers);
         self.client.head = Some(head);
-        let Completion { body, at } = if self.holds_whole {
+        let Completion { body, overflow, at } = if self.holds_whole {
             self.hold_whole().await?
         } else {
             self.stream_text().await?
         };
-        let rest = body.slice(self.client.sent..);
+        self.client.framing = self.client.framing.refine(&body);
+        let bytes = body.slice(self.client.sent..);
         if let Some(head) = to_journal {
             let release = self.gate.release(Answer { head, body }, at);
             self.client.keep_alive_during(release).await?;
         }
-        Ok(rest)
+        Ok(Rest { bytes, overflow })
     }
 
     /// Opens the gate when the model begins to answer.
@@ -259,6 +280,7 @@ impl<G: AnswerGate> Delivery<G> {
             None => self.pass_early_text().await?,
         };
         self.gate.mark_complete();
+        self.client.framing = self.client.framing.refine(&completion.body);
         if self.client.head.is_none() {
             (self.client.keep_alive_during(self.gate.wait_to_pass())).await;
         } else {
@@ -299,6 +321,7 @@ impl<G: AnswerGate> Delivery<G> {
             tokio::select! {
                 biased;
                 () = sleep_until(self.client.keep_alive_at), if has_news => {
+                    self.client.framing = self.call.generation.refine_framing(self.client.framing);
                     self.client.send_keep_alive();
                     told = snapshot.len;
                 }

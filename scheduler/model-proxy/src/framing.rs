@@ -18,9 +18,11 @@ pub(crate) enum Framing {
     ServerSentEvents,
     /// The binary frames of Bedrock.
     AwsEventStream,
-    /// One JSON document.
+    /// One JSON document, or several with a separator.
     Json,
-    /// Anything else, also a compressed body.
+    /// Its type says nothing, as that of vLLM's `/generate`. Its first bytes may tell more.
+    Unlabeled,
+    /// A compressed body, or none yet.
     Opaque,
 }
 
@@ -35,7 +37,16 @@ impl Framing {
             "text/event-stream" => Self::ServerSentEvents,
             "application/vnd.amazon.eventstream" => Self::AwsEventStream,
             "application/json" => Self::Json,
-            _ => Self::Opaque,
+            _ => Self::Unlabeled,
+        }
+    }
+
+    /// Recognises an unlabeled body by its start.
+    pub(crate) fn refine(self, body: &[u8]) -> Self {
+        match (self, body) {
+            (Self::Unlabeled, [b'{', b'"', ..] | [b'[', b'{', ..]) => Self::Json,
+            (Self::Unlabeled, _) if body.starts_with(b"data:") => Self::ServerSentEvents,
+            _ => self,
         }
     }
 
@@ -54,7 +65,7 @@ impl Framing {
                 line_ends.into_iter().find(ends_at)
             }
             Self::AwsEventStream => read_length(stream, 0).filter(|len| *len <= stream.len()),
-            Self::Json | Self::Opaque => None,
+            Self::Json | Self::Unlabeled | Self::Opaque => None,
         }
     }
 
@@ -62,8 +73,9 @@ impl Framing {
     /// says that the client has had an event of the model.
     pub(crate) fn build_keep_alive(self, api: ModelApi, has_events: bool) -> Bytes {
         let text = match (self, api) {
-            (Self::Opaque, _) => "",
-            (Self::Json, _) => "\n",
+            (Self::Unlabeled | Self::Opaque, _) => "",
+            // It joins the first document. A reader of lines may fail on an empty one.
+            (Self::Json, _) => " ",
             (Self::AwsEventStream, _) => {
                 let headers = [(":message-type", "event"), (":event-type", "keepAlive")];
                 return encode_aws_frame(&headers, b"{}");
@@ -73,9 +85,8 @@ impl Framing {
             (_, ModelApi::OpenAiResponses) if has_events => {
                 "event: keepalive\ndata: {\"type\":\"keepalive\"}\n\n"
             }
-            // Google's SDK takes a comment for the start of an error.
-            (_, ModelApi::Gemini) => "\n\n",
-            _ => ": keep-alive\n\n",
+            // The clients of SGLang and Google parse a comment as JSON.
+            _ => "\n\n",
         };
         Bytes::from_static(text.as_bytes())
     }
@@ -84,7 +95,7 @@ impl Framing {
     pub(crate) fn build_error(self, api: ModelApi, refusal: &Refusal) -> Option<Bytes> {
         let error = refusal.to_json();
         match (self, api) {
-            (Self::Json | Self::Opaque, _) => None,
+            (Self::Json | Self::Unlabeled | Self::Opaque, _) => None,
             (Self::AwsEventStream, _) => {
                 let kind = (":exception-type", "validationException");
                 let headers = [(":message-type", "exception"), kind];

@@ -12,7 +12,8 @@ use crate::api::ModelApi;
 use crate::budget::Reservation;
 use crate::events::EarlyText;
 use crate::framing::Framing;
-use crate::{Answer, AnswerHead, Body, ProxyError};
+use crate::overflow::{Overflow, OverflowWriter};
+use crate::{Answer, AnswerHead, Body, MAX_BODY, ProxyError};
 
 /// Providers send keep-alives more often. A body that is silent for so long is taken for dead.
 const STALL_TIME: Duration = Duration::from_secs(60);
@@ -20,7 +21,9 @@ const STALL_TIME: Duration = Duration::from_secs(60);
 /// A whole body, and the time at which it ended.
 #[derive(Clone)]
 pub(crate) struct Completion {
+    /// If an overflow follows, even this part is too large for the journal.
     pub(crate) body: Bytes,
+    pub(crate) overflow: Option<Overflow>,
     pub(crate) at: Instant,
 }
 
@@ -30,6 +33,9 @@ struct Progress {
     early: EarlyText,
     /// The body so far. It moves to `end` if it is completed.
     body: BytesMut,
+    overflow: Option<OverflowWriter>,
+    /// The length of the body with its overflow.
+    len: usize,
     heard_at: Instant,
     end: Option<Result<Completion, ProxyError>>,
     memory: Reservation,
@@ -44,11 +50,27 @@ impl Progress {
     }
 
     fn append(&mut self, data: &[u8]) -> Result<(), ProxyError> {
-        self.memory.grow(data.len())?;
-        self.body.extend_from_slice(data);
-        self.early.scan(&self.body);
+        if self.body.len() > MAX_BODY && self.overflow.is_none() {
+            self.overflow = Some(OverflowWriter::new(&mut self.memory)?);
+        }
+        if let Some(overflow) = &mut self.overflow {
+            overflow.append(data, &mut self.memory)?;
+        } else {
+            self.memory.grow(data.len())?;
+            self.body.extend_from_slice(data);
+            self.early.scan(&self.body);
+        }
+        self.len += data.len();
         self.heard_at = Instant::now();
         Ok(())
+    }
+
+    fn complete(&mut self) -> Result<Completion, ProxyError> {
+        Ok(Completion {
+            overflow: (self.overflow.take().map(OverflowWriter::finish)).transpose()?,
+            body: self.body.split().freeze(),
+            at: Instant::now(),
+        })
     }
 }
 
@@ -62,6 +84,8 @@ impl Feed {
             head: None,
             early: EarlyText::new(api, Framing::Opaque),
             body: BytesMut::new(),
+            overflow: None,
+            len: 0,
             heard_at: Instant::now(),
             end: None,
             memory,
@@ -98,8 +122,7 @@ impl Feed {
     pub(crate) fn complete(self) {
         self.0.send_modify(|progress| {
             if progress.end.is_none() {
-                let (body, at) = (progress.body.split().freeze(), Instant::now());
-                progress.end = Some(Ok(Completion { body, at }));
+                progress.end = Some(progress.complete());
             }
         });
     }
@@ -197,7 +220,11 @@ impl Generation {
     /// Returns whether the model has sent anything since `time` that lies beyond `offset`.
     pub(crate) fn has_news(&self, offset: usize, time: Instant) -> bool {
         let progress = self.progress.borrow();
-        progress.read_body().len() > offset && progress.heard_at > time
+        progress.len > offset && progress.heard_at > time
+    }
+
+    pub(crate) fn refine_framing(&self, framing: Framing) -> Framing {
+        framing.refine(self.progress.borrow().read_body())
     }
 
     pub(crate) fn has_body(&self, body: &[u8]) -> bool {
@@ -219,7 +246,7 @@ impl Generation {
         Snapshot {
             early: Bytes::copy_from_slice(&body[offset..early_len]),
             has_events: progress.early.has_events(),
-            len: body.len(),
+            len: progress.len,
             end: progress.end.clone(),
         }
     }
@@ -228,7 +255,7 @@ impl Generation {
     pub(crate) async fn wait_for_answer(&mut self) -> Option<(Answer, Instant)> {
         let head = self.wait_for_head().await.ok();
         let head = AnswerHead::new(&head.filter(|head| head.status.is_success())?);
-        let Completion { body, at } = self.wait_for_end().await.ok()?;
+        let Completion { body, at, .. } = self.wait_for_end().await.ok()?;
         Some((Answer { head, body }, at))
     }
 

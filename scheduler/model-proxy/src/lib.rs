@@ -15,7 +15,7 @@
 //! | `steps`, `turns` | read a request for the next step; begin its turn |
 //! | `delivery`, `abandoned` | pass a response to its client, or keep it for the retry |
 //! | `sent_calls` | keep a call for the retry of a restored agent |
-//! | `generation` | a response while it arrives from the model |
+//! | `generation`, `overflow` | a response while it arrives from the model |
 //! | `upstream`, `egress`, `services`, `keys`, `mask`, `permit` | reach model services |
 //! | `events`, `framing`, `api`, `session`, `meaning` | read formats of model APIs, without IO |
 //! | `keeper`, `answer`, `budget`, `error` | used by all |
@@ -39,6 +39,7 @@ mod keeper;
 mod keys;
 mod mask;
 mod meaning;
+mod overflow;
 mod permit;
 mod proxy;
 mod sent_calls;

@@ -8,7 +8,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body_util::BodyExt;
@@ -349,9 +349,15 @@ fn queue_output(lane: &mut Lane, output: Output, outbox: &mpsc::Sender<Message>)
 /// Sends the data of each event as a message. Returns `None` if the response breaks off.
 async fn send_events(response: PendingResponse, outbox: &mpsc::Sender<Message>) -> Option<()> {
     let mut body = response.wait().await.ok()?.into_body();
+    let mut unsent = BytesMut::new();
     while let Some(frame) = body.frame().await {
-        // `delivery` cuts a stream only between events.
-        let events = frame.ok()?.into_data().ok()?;
+        let piece = frame.ok()?.into_data().ok()?;
+        unsent.extend_from_slice(&piece);
+        // The pieces of an overflow end anywhere.
+        let Some(last_break) = memchr::memrchr(b'\n', &piece) else {
+            continue;
+        };
+        let events = unsent.split_to(unsent.len() - piece.len() + last_break + 1);
         let lines = std::str::from_utf8(&events).ok()?.lines();
         for data in lines.filter_map(|line| line.strip_prefix("data: ")) {
             outbox.send(Message::text(data)).await.ok()?;

@@ -12,7 +12,7 @@ import pytest
 import resumed_rollouts
 from cluster import IMAGE
 
-from tidepool import ConflictError
+from tidepool import Client, ConflictError
 
 # Runs a program, and kills it before one of the responses that it gets.
 KILLER = """import itertools, os, runpy, sys
@@ -112,3 +112,24 @@ def test_take_over_shuts_out_only_earlier_handles(client, sandbox):
     for handle in (new, pickle.loads(pickle.dumps(new)), client.get(sandbox.name)):
         assert handle.exec("ls").text == ""
     new.remove()
+
+
+def test_client_that_was_shut_out_removes_nothing_by_label(client):
+    labels = {"run": uuid.uuid4().hex}
+    with Client() as old_client:
+        old = old_client.create(IMAGE, labels=labels)
+        new = client.get(old.name)
+        new.take_over()
+        fork = new.fork()
+        with pytest.raises(ConflictError, match="removes no sandbox"):
+            old_client.remove_sandboxes(labels=labels)
+        with pytest.raises(ConflictError):
+            old.exec("true")
+        new.remove()
+        with pytest.raises(ConflictError) as raised:
+            old_client.remove_sandboxes(labels=labels)
+        assert raised.value.reason == "taken_over"
+        assert old_client.remove_sandboxes(labels={"run": "another"}) == []
+    fork.take_over()
+    with Client() as janitor:
+        assert [info.id for info in janitor.remove_sandboxes(labels=labels)] == [fork.id]

@@ -21,6 +21,7 @@ from .endpoints import Endpoint
 from .errors import DeadSandboxError, TidepoolError, UnavailableError, parse_error
 from .hosts import Hosts
 from .orphans import Orphans
+from .owners import KnownOwners
 from .records import Json, SandboxInfo, parse_record
 from .watchdog import SilentHostError, Watchdog, WatchedBody
 
@@ -63,6 +64,7 @@ class Api:
         self.has_answered = False
         self.watchdog = Watchdog(self.hosts, retry_for)
         self.orphans = Orphans()
+        self.owners = KnownOwners()
 
     @property
     def endpoints(self) -> list[Endpoint]:

@@ -426,15 +426,15 @@ class AsyncClient:
 
     async def list_sandboxes(self, *, labels: Mapping[str, str] | None = None) -> list[SandboxInfo]:
         """Lists the sandboxes of all hosts, or those that have all `labels`, oldest first."""
-        return await self._list_sandboxes(labels or {})
+        return [parse_sandbox(info) for info in await self._list_sandboxes(labels or {})]
 
     async def _list_sandboxes(
         self, labels: Mapping[str, str], key: str | None = None
-    ) -> list[SandboxInfo]:
+    ) -> list[Json]:
         query = [("label", f"{name}={value}") for name, value in labels.items()]
         route = "strict/sandboxes" if query else "sandboxes"
         listed = await self._api.call("GET", route, params=query, change=Change(key, sorted(query)))
-        return [parse_sandbox(info) for info in listed]
+        return list(listed)
 
     async def remove_sandboxes(
         self, *, labels: Mapping[str, str], keep_checkpoints: bool = False, key: str | None = None
@@ -442,18 +442,23 @@ class AsyncClient:
         """Ends and deletes the sandboxes that have all `labels`. Returns them as they were.
 
         A call with a used `key` removes only the sandboxes that the first call has found, and
-        returns only their ids and names.
+        returns only their ids and names. If another client has taken one of them over from this
+        client, it raises `ConflictError` and removes none.
         """
         if not labels:
             raise InvalidError("give at least one label; without any, all sandboxes would match")
-        chosen = await self._list_sandboxes(labels, key)
+        found, owners = await self._list_sandboxes(labels, key), self._api.owners
+        owners.check_labels(labels, found)
+        chosen = [parse_sandbox(info) for info in found]
         for info in chosen:
             self._renewer.end(info.id)
             # A deletion cannot come twice.
             change = Change(key if keep_checkpoints else None, ())
             with suppress(NotFoundError):
                 url, query = f"sandboxes/{info.id}", {"forget": not keep_checkpoints}
-                await self._api.call("DELETE", url, params=query, change=change)
+                headers = owners.list_headers(info.id)
+                await self._api.call("DELETE", url, params=query, headers=headers, change=change)
+            owners.forget(info.id)
         return chosen
 
     async def create_volume(self, name: str, *, key: str | None = None) -> AsyncVolume:

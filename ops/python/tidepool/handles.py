@@ -5,16 +5,17 @@ responses keep the handle's mask up to date.
 """
 
 import logging
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
 import httpx
 
 from .api import Api
 from .changes import REPLAYED_HEADER, Change
-from .errors import MaskedError, TidepoolError
+from .errors import ConflictError, MaskedError, TidepoolError
 from .incidents import REPLAY_AFTER_CHANGE, UNKNOWN_MASK, Incident, SeenIncidents, parse_incidents
+from .owners import OWNER_HEADER
 from .records import Json
 
 # No owner has this name.
@@ -29,7 +30,9 @@ class SandboxApi(Api):
         self.hosts, self.watchdog, self.orphans = base.hosts, base.watchdog, base.orphans
         self.retry_for, self.raises_on_mask = base.retry_for, base.raises_on_mask
         self.has_answered = True
+        self.owners = base.owners
         self.owner = NO_OWNER
+        self._labels: Mapping[str, str] = {}
         self.seen = SeenIncidents(sandbox_id)
         self._id = sandbox_id
 
@@ -40,9 +43,23 @@ class SandboxApi(Api):
         self.owner, self.seen = state
 
     def list_headers(self) -> dict[str, str]:
-        return {"Tidepool-Owner": self.owner}
+        return {OWNER_HEADER: self.owner}
+
+    def set_owner(self, owner: str) -> None:
+        self.owner = owner
+        self.owners.note_owner(self._id, owner)
+
+    @contextmanager
+    def _note_refusal(self) -> Iterator[None]:
+        try:
+            yield
+        except ConflictError as error:
+            if error.reason == "taken_over":
+                self.owners.note_refusal(self._id, self.owner, self._labels)
+            raise
 
     def note_description(self, info: Json) -> None:
+        self._labels = info.get("labels", self._labels)
         mask = parse_incidents(info, "mask")
         if "mask" in info:
             self.seen.note_present_mask(mask)
@@ -56,17 +73,23 @@ class SandboxApi(Api):
             # It may take effect even if it fails.
             self.seen.note_change_without_key()
         options["headers"] = self.list_headers()
-        async with self.base.open(method, path, change=change, **options) as response:
-            is_news = "Tidepool-Masked" in response.headers and not self.seen.is_masked
-            if is_news or (method == "GET" and self.seen.has_passing_incident):
-                info = await self.base.call("GET", f"sandboxes/{self._id}")
-                self.note_description(info)
-                if is_news and "mask" not in info:
-                    self.seen.add([UNKNOWN_MASK])
-            if change and change.key:
-                is_replay = response.headers.get(REPLAYED_HEADER) == "true"
-                await self.note_key(change.key, is_replay=is_replay)
-            yield response
+        with self._note_refusal():
+            async with self.base.open(method, path, change=change, **options) as response:
+                await self._note_response(method, response, change)
+                yield response
+
+    async def _note_response(
+        self, method: str, response: httpx.Response, change: Change | None
+    ) -> None:
+        is_news = "Tidepool-Masked" in response.headers and not self.seen.is_masked
+        if is_news or (method == "GET" and self.seen.has_passing_incident):
+            info = await self.base.call("GET", f"sandboxes/{self._id}")
+            self.note_description(info)
+            if is_news and "mask" not in info:
+                self.seen.add([UNKNOWN_MASK])
+        if change and change.key:
+            is_replay = response.headers.get(REPLAYED_HEADER) == "true"
+            await self.note_key(change.key, is_replay=is_replay)
 
     async def note_key(self, key: str, *, is_replay: bool) -> tuple[Incident, ...]:
         """Masks a replay that comes too late for the state, and returns that incident."""

@@ -53,7 +53,8 @@ class AsyncSandbox:
         self.id: str = info["id"]
         self.name: str = info["name"]
         self._api = SandboxApi(api, self.id)
-        self._api.owner, self._api.seen.name = info.get("owner", NO_OWNER), self.name
+        self._api.set_owner(info.get("owner", NO_OWNER))
+        self._api.seen.name = self.name
         self._api.note_description(info)
         self.files = AsyncFiles(self._api, self.id)
         self.egress = AsyncEgress(self._api, self.id)
@@ -117,7 +118,7 @@ class AsyncSandbox:
         """
         owner = make_key()
         info = await self._api.base.call("POST", f"{self._url}/take-over", json={"owner": owner})
-        self._api.owner = owner
+        self._api.set_owner(owner)
         self._api.note_description(info)
 
     async def exec(
@@ -417,6 +418,7 @@ class AsyncSandbox:
         with suppress(NotFoundError):
             query = {"forget": not keep_checkpoints}
             await self._api.call("DELETE", self._url, params=query, change=Change(key, query))
+        self._api.owners.forget(self.id)
 
     async def _change_service(self, service: str, action: str, key: str | None) -> ServiceStatus:
         url = f"{self._url}/services/{quote(service, safe='')}/{action}"

@@ -311,6 +311,9 @@ def test_output_and_older_checkpoints_count_against_their_quotas(operator, found
     wait_until("there is room again", lambda: member.cli(create))
     with refused("leave out --team"):
         operator("retention show --team", member.team)
+    for words in (f"sandbox move a host-1 --team {member.team}", "sandbox move a host-1"):
+        with refused(f"{member.team}~a"):
+            operator(words)
 
 
 def test_rate_of_requests_is_shared_by_all_hosts(found, join):

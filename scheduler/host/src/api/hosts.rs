@@ -24,6 +24,7 @@ use crate::host::sandbox_ref::SandboxRef;
 use crate::host::space::measure_own_images;
 use crate::membership::peers::FORWARDED;
 use crate::notices::remove_marker;
+use crate::operations::teams::suggest_full_name;
 
 type WithDaemon = State<Arc<Daemon>>;
 
@@ -252,9 +253,13 @@ async fn move_sandbox(
     // In a task: the sandbox moves even if the client leaves, so its event must be logged too.
     let moved = async move {
         let fleet = daemon.fleet()?;
-        let info = fleet
+        let info = match fleet
             .move_sandbox(&name, &request.host, "moved by a user")
-            .await?;
+            .await
+        {
+            Ok(info) => info,
+            Err(e) => return Err(suggest_full_name(&daemon.host, &name, e).await),
+        };
         let to = info.host.as_ref().unwrap_or(&request.host);
         let event = actor.did(
             "sandbox.moved",

@@ -46,6 +46,7 @@ use crate::operations::owners::check_owner;
 use crate::operations::present::Access;
 use crate::operations::restore::Restore;
 use crate::operations::salvage::salvage_sandbox;
+use crate::operations::teams::suggest_full_name;
 use crate::operations::volume_writers::mark_lost_volumes;
 use crate::operations::{annotations, checkpoint, commands, exec, history, lifecycle, pause};
 use crate::progress::{QUEUED_EVENTS, Reporter};
@@ -120,7 +121,9 @@ async fn prefetch_sandbox(
     Json(request): Json<Prefetch>,
 ) -> Response {
     stream_work(|_| async move {
-        prefetch::prefetch_sandbox(&host, &name, &request).await?;
+        if let Err(e) = prefetch::prefetch_sandbox(&host, &name, &request).await {
+            return Err(suggest_full_name(&host, &name, e).await);
+        }
         Ok(Prefetched)
     })
 }

@@ -1,13 +1,15 @@
 //! An operator's changes of teams and tokens. Each returns only when it holds on all hosts.
 
 use tidepool_egress::check_model_servers;
+use tidepool_proto::ErrorKind;
 use tidepool_proto::api::teams::{SetTeam, TeamInfo, TeamSettings, TeamUsage, TokenInfo};
-use tidepool_proto::teams::{MAX_TEAM_BYTES, find_team, is_team_name};
+use tidepool_proto::teams::{MAX_TEAM_BYTES, find_team, is_team_name, qualify};
 use tidepool_scheduler_core::quotas::{MAX_REQUESTS_PER_MINUTE, MAX_RESERVATIONS};
 
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::sandbox_ref::SandboxRef;
 use crate::images::records::list_spellings;
 use crate::operations::quotas::{count_anew, survey_running};
 use crate::sandbox::record::SandboxRecord;
@@ -216,4 +218,30 @@ pub(crate) async fn revoke_token(host: &Host, id: &str) -> Result<TokenInfo> {
     let revoked = host.teams.tokens.revoke(id).await?;
     tokio::time::sleep(CACHE_TIME).await;
     Ok(revoked)
+}
+
+/// Adds the full names of teams' sandboxes to the error of an operator's request that has found no
+/// sandbox. Such a request takes no `--team`.
+pub(crate) async fn suggest_full_name(
+    host: &Host,
+    which: &SandboxRef,
+    error: HostError,
+) -> HostError {
+    if error.kind != ErrorKind::NotFound || which.id().is_some() {
+        return error;
+    }
+    let mut found = Vec::new();
+    for team in host.teams.rows.list().await.unwrap_or_default() {
+        let full = qualify(Some(&team.info.name), which.text());
+        if let Ok(Some(_)) = host.store.client.sandbox_by_name(&full).await {
+            found.push(full);
+        }
+    }
+    if found.is_empty() {
+        return error;
+    }
+    error.advise(&format!(
+        "a team's sandbox has a full name: {}",
+        found.join(", ")
+    ))
 }

@@ -16,10 +16,11 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, HeaderValue};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use percent_encoding::percent_decode_str;
 use tidepool_host_client::{FORWARDED, TEAM, TOKEN, TOKEN_ID};
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::teams::TokenInfo;
-use tidepool_proto::teams::Token;
+use tidepool_proto::teams::{Token, qualify};
 
 pub(super) use self::rules::name_access;
 use self::rules::{Right, Rule, find_rule};
@@ -70,7 +71,7 @@ async fn admit(
         return Ok(None);
     };
     let team = &member.team.info;
-    let rule = check_right(rule, &member)?;
+    let rule = check_right(rule, &member, request.uri().path())?;
     if member.is_charged && rule.right != Right::Continue {
         host.teams.rates.charge(team).await?;
     }
@@ -87,7 +88,17 @@ async fn admit(
     Ok(Some(member))
 }
 
-fn check_right<'a>(rule: Option<&'a Rule>, member: &Member) -> Result<&'a Rule> {
+/// Tells the name that the sandbox in a path has outside its team.
+fn advise_full_name(path: &str, team: &str) -> String {
+    let rest = path.strip_prefix("/v1/sandboxes/");
+    let Some((name, _)) = rest.and_then(|rest| rest.split_once('/')) else {
+        return String::new();
+    };
+    let full = qualify(Some(team), &percent_decode_str(name).decode_utf8_lossy());
+    format!(", and call the sandbox {full:.200}")
+}
+
+fn check_right<'a>(rule: Option<&'a Rule>, member: &Member, path: &str) -> Result<&'a Rule> {
     let text = match rule {
         None => {
             return Err(HostError::not_found(
@@ -96,8 +107,9 @@ fn check_right<'a>(rule: Option<&'a Rule>, member: &Member) -> Result<&'a Rule> 
         }
         Some(rule) if rule.right == Right::NoTeam && !member.is_charged => format!(
             "this request concerns hosts or the whole cluster, and cannot be limited to team {}; \
-             leave out --team",
-            member.team.info.name
+             leave out --team{}",
+            member.team.info.name,
+            advise_full_name(path, &member.team.info.name)
         ),
         Some(rule) if rule.right == Right::NoTeam => format!(
             "team {} may not send this request: only an operator manages hosts, the store, \

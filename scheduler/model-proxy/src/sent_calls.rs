@@ -40,6 +40,7 @@ pub struct SentCalls {
     pub(crate) memory: Arc<MemoryBudget>,
     entries: Mutex<Vec<Entry>>,
     next_id: AtomicU64,
+    sent: AtomicU64,
     /// It is cancelled, and replaced, when the present calls are dismissed.
     dismissal: Mutex<CancellationToken>,
 }
@@ -56,6 +57,7 @@ impl SentCalls {
             memory: MemoryBudget::new(bytes),
             entries: Mutex::default(),
             next_id: AtomicU64::default(),
+            sent: AtomicU64::default(),
             dismissal: Mutex::default(),
         }
     }
@@ -64,6 +66,15 @@ impl SentCalls {
     pub fn dismiss(&self) {
         self.entries.lock().clear();
         std::mem::take(&mut *self.dismissal.lock()).cancel();
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.entries.lock().is_empty()
+    }
+
+    /// Counts all calls so far, also those that have ended.
+    pub fn count_sent(&self) -> u64 {
+        self.sent.load(Ordering::Relaxed)
     }
 
     pub(crate) fn add_holder(&self) -> Holder {
@@ -81,6 +92,7 @@ impl SentCalls {
         holder: &Holder,
     ) -> Call {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        self.sent.fetch_add(1, Ordering::Relaxed);
         self.entries.lock().push(Entry {
             id,
             meaning,

@@ -46,7 +46,7 @@ impl RunningProxy {
         past: Past<'_>,
     ) -> Result<Option<Self>> {
         let record = &sandbox.record;
-        if record.agent.is_none() && record.model_at.is_empty() {
+        if !record.has_model_proxy() {
             return Ok(None);
         }
         // The profile may be one that only another version knows.

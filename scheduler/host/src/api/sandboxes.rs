@@ -31,6 +31,7 @@ use super::responses::{
 };
 use super::strict::Checked;
 use crate::cluster::exec::{ExecRelay, KEEP_ALIVE};
+use crate::cluster::kept_calls::{offer_to_last_host, weigh_offer};
 use crate::cluster::prefetch;
 use crate::cluster::search::{ask_chosen, find_other_host, find_working_host};
 use crate::error::{HostError, Result};
@@ -545,15 +546,20 @@ async fn restore_sandbox(
     let may_pass_on = !headers.contains_key(FORWARDED);
     stream_work(|report| async move {
         let sandbox = host.sandboxes.find(&name)?;
-        if may_pass_on && let Some(target) = find_working_host(&host, &sandbox, &request).await {
-            let call = calls::restore_sandbox(&sandbox.id.to_string(), &request);
-            return ask_chosen(&host, &target, call, &[(ACTOR, &actor.name)], &report).await;
+        let (build, client) = (calls::restore_sandbox, (&actor, &report));
+        if may_pass_on
+            && let Some(done) = pass_restore_on(&host, &sandbox, &request, build, client).await?
+        {
+            return Ok(done);
         }
-        let restored = if request.salvage {
-            salvage_sandbox(&host, &sandbox, request.clone(), report.clone()).await
-        } else {
-            (Restore::new(&host, &sandbox, report.clone()).run(request.clone())).await
+        let restore = async {
+            if request.salvage {
+                salvage_sandbox(&host, &sandbox, request.clone(), report.clone()).await
+            } else {
+                (Restore::new(&host, &sandbox, report.clone()).run(request.clone())).await
+            }
         };
+        let restored = weigh_offer(&sandbox, &headers, Box::pin(restore)).await;
         let outcome = RestoreOutcome {
             restored,
             event: "sandbox.restored",
@@ -581,12 +587,15 @@ async fn roll_back(
     let may_pass_on = !headers.contains_key(FORWARDED);
     stream_work(|report| async move {
         let sandbox = host.sandboxes.find(&name)?;
-        if may_pass_on && let Some(target) = find_working_host(&host, &sandbox, &request).await {
-            let call = calls::roll_back(&sandbox.id.to_string(), &request);
-            return ask_chosen(&host, &target, call, &[(ACTOR, &actor.name)], &report).await;
+        let (build, client) = (calls::roll_back, (&actor, &report));
+        if may_pass_on
+            && let Some(done) = pass_restore_on(&host, &sandbox, &request, build, client).await?
+        {
+            return Ok(done);
         }
         let restore = Restore::new(&host, &sandbox, report.clone());
-        let restored = restore.roll_back(request.clone()).await;
+        let rollback = Box::pin(restore.roll_back(request.clone()));
+        let restored = weigh_offer(&sandbox, &headers, rollback).await;
         let outcome = RestoreOutcome {
             restored,
             event: "sandbox.rolled_back",
@@ -599,6 +608,25 @@ async fn roll_back(
 }
 
 type BuildRestore = fn(&str, &RestoreRequest) -> Call<RestoreInfo>;
+
+/// Lets another host restore: one that keeps the sandbox's calls, or one whose starts do not fail.
+async fn pass_restore_on(
+    host: &Host,
+    sandbox: &Sandbox,
+    request: &RestoreRequest,
+    build: BuildRestore,
+    (actor, report): (&Actor, &Reporter),
+) -> Result<Option<RestoreInfo>> {
+    let call = || build(&sandbox.id.to_string(), request);
+    if let Some(done) = offer_to_last_host(host, sandbox, call(), (&actor.name, report)).await? {
+        return Ok(Some(done));
+    }
+    let Some(target) = find_working_host(host, sandbox, request).await else {
+        return Ok(None);
+    };
+    let headers = [(ACTOR, actor.name.as_str())];
+    (ask_chosen(host, &target, call(), &headers, report).await).map(Some)
+}
 
 /// The result of a restore or a rollback on this host.
 struct RestoreOutcome {

@@ -8,6 +8,7 @@
 //! | [`reconciler`] | compares the assignments with the sandboxes that run here |
 //! | [`arrival`], [`departure`] | start a sandbox here; hand one to another host |
 //! | [`search`] | finds the host for a creation, a fork or a restore, and passes the request on |
+//! | [`kept_calls`] | passes a restore to the host that keeps the sandbox's calls to a model |
 //! | [`mover`], [`rebalance`] | give sandboxes away: for a drain, for lack of memory, for balance |
 //! | [`resize`] | gives a sandbox new limits, on a host that has room for them |
 //! | [`prefetch`], [`readiness`] | fetch in advance, so that moves and failovers are short |
@@ -26,6 +27,7 @@ pub(crate) mod fleet;
 pub(crate) mod forks;
 pub(crate) mod forwarding;
 pub(crate) mod founding;
+pub(crate) mod kept_calls;
 pub(crate) mod lease_keeper;
 pub(crate) mod link_monitor;
 pub(crate) mod mover;

@@ -227,6 +227,10 @@ impl SandboxRecord {
         volumes
     }
 
+    pub(crate) fn has_model_proxy(&self) -> bool {
+        self.agent.is_some() || !self.model_at.is_empty()
+    }
+
     /// Returns whether a checkpoint of this sandbox is the copy of its parent's. Such a checkpoint
     /// still has the parent's jobs, host name and machine id.
     pub(crate) fn is_inherited(&self, manifest: &Manifest) -> bool {

@@ -69,7 +69,7 @@ async fn list_running_jobs(sandbox: &Sandbox) -> Result<Vec<(Member, JobInfo)>> 
     if sandbox.state() != SandboxState::Running {
         return Ok(Vec::new());
     }
-    Ok(list_running(sandbox.list_members()).await?)
+    (sandbox.ask_present_init(list_running(sandbox.list_members()))).await
 }
 
 /// Describes jobs of one container that no request follows, after a restore or a daemon's restart.
@@ -109,14 +109,22 @@ pub(crate) async fn signal_exec(
     }
     let init = find_init_of(&sandbox.list_members(), key).await;
     let init = init.ok_or_else(|| describe_unknown_exec(&sandbox, key))?;
-    let sent = init.signal(key, i32::from(signal), SignalScope::Session);
-    match sent.await {
-        Err(SandboxError::Refused {
-            kind: InitErrorKind::NotFound | InitErrorKind::NotRunning,
-            ..
-        }) => Err(describe_unknown_exec(&sandbox, key)),
-        sent => Ok(sent?),
+    let send = async {
+        match init
+            .signal(key, i32::from(signal), SignalScope::Session)
+            .await
+        {
+            Err(SandboxError::Refused {
+                kind: InitErrorKind::NotFound | InitErrorKind::NotRunning,
+                ..
+            }) => Ok(false),
+            sent => sent.map(|()| true),
+        }
+    };
+    if !sandbox.ask_present_init(send).await? {
+        return Err(describe_unknown_exec(&sandbox, key));
     }
+    Ok(())
 }
 
 /// Finds a running command, to send it input.

@@ -119,11 +119,41 @@ impl Sandbox {
         }
     }
 
+    /// Replaces the error of a broken connection to init by one that invites a retry, if the copy
+    /// has ended.
+    pub(crate) async fn blame_end(&self, copy: &SandboxCopy, error: HostError) -> HostError {
+        if copy.instance.is_killed() || self.has_ended(copy).await {
+            return self.describe_interruption().with_source(error);
+        }
+        error
+    }
+
+    /// As [`Self::ask_init`], for a caller that waits for no turn and so has no copy.
+    pub(crate) async fn ask_present_init<T>(
+        &self,
+        request: impl Future<Output = Result<T, SandboxError>>,
+    ) -> Result<T> {
+        let instance = self.instance();
+        match (request.await, instance) {
+            (Err(e @ (SandboxError::Refused { .. } | SandboxError::Invalid(_))), _) => {
+                Err(e.into())
+            }
+            (Err(_), Some(own)) if self.has_instance_ended(&*own).await => {
+                Err(self.describe_interruption())
+            }
+            (answer, _) => Ok(answer?),
+        }
+    }
+
     /// Returns whether a copy has ended. Its connections break before the daemon knows, so this
     /// waits for `DEATH_TIME` before it returns false.
     pub(crate) async fn has_ended(&self, copy: &SandboxCopy) -> bool {
+        self.has_instance_ended(&*copy.instance).await
+    }
+
+    async fn has_instance_ended(&self, instance: &dyn Instance) -> bool {
         let until = Instant::now() + DEATH_TIME;
-        while self.runs_as(&*copy.instance) {
+        while self.runs_as(instance) {
             if Instant::now() > until {
                 return false;
             }

@@ -296,7 +296,8 @@ impl Exec {
             },
             Err(e) => {
                 let error = HostError::from(e).context("starting the command");
-                return Err(sandbox.explain_failure(&state, error));
+                drop(state);
+                return Err(sandbox.blame_end(&copy, error).await);
             }
         };
         Ok((copy, job))

@@ -109,6 +109,58 @@ def test_retry_takes_its_call_over_after_a_crash(
     assert len(list_turns(host, box, "(request")) == 2, "the retry needs no dump"
 
 
+def test_restore_through_another_host_keeps_the_call_and_rollback_cancels_it(outside, model):
+    with (
+        run_hosts(BINARIES, outside, 2, ROOTS["lean"]) as [asked, holder],
+        tidepool.Client(str(asked.socket)) as client,
+    ):
+        box = client.get(asked.cli(f"sandbox create a root --host {holder.name} {SERVER}")["id"])
+
+        def crash_within_call(turns):
+            command = box.start(build_agent("ask(hold=1, retries=9)"))
+            wait_until("it has asked", lambda: len(list_turns(asked, box, "(request")) == turns)
+            crash(holder)
+            wait_until("no host has it", lambda: box.describe().needs_restore)
+            wait_until("it is released", lambda: not any((holder.state / "sandboxes").iterdir()))
+            return command
+
+        crash_within_call(1)
+        box.rollback("@1")
+        wait_until("the model is told", lambda: model.cancelled == [1])
+        command = crash_within_call(2)
+        box.restore()
+        model.released.set()
+        result = command.wait()
+        assert (result.text, list_mask(result)) == ("call-2\n", [])
+
+        box.stop()
+        box.restore()
+        assert box.describe().host == asked.name, "without a call, the asked host restores"
+
+
+def test_fork_does_not_repeat_an_agent_that_ran_in_the_foreground(create, model):
+    box, agent = create(SERVER), build_agent("ask()")
+    box.exec(agent, key="agent")
+    box.exec("echo graded >>/log", key="grade")
+    with box.fork() as fork:
+        with pytest.raises(tidepool.ConflictError, match="has ended before"):
+            fork.exec(agent, key="agent")
+        assert fork.follow("agent").text == "call-1\n" and len(model.calls) == 1
+        fork.exec("echo graded >>/log", key="grade")
+        assert fork.files.read("/log") == b"graded\n" * 2
+
+
+def test_follower_ends_the_turn_of_a_command_with_secrets_for_its_first_request(host, create):
+    host.cli("secret set FOLLOWED --host api.good.test", stdin="hidden")
+    box = create("--allow api.good.test --secret FOLLOWED")
+    script = "until [ -e /go ]; do sleep .1; done"
+    box.start(script, key="job", env={"A": "b"})
+    with box.fork() as fork:
+        fork.files.write("/go", "", key="go")
+        assert fork.follow("job").code == 0
+        assert fork.exec(script, key="job", env={"A": "b"}).replayed
+
+
 @contextmanager
 def refuse_connections():
     rule = "type filter hook output priority 0; tcp dport 80 reject with tcp reset;"

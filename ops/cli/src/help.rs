@@ -231,6 +231,14 @@ Examples:
   tidepool command list
   tidepool command list web --json | jq -r '.[].key'";
 
+pub(crate) const COMMAND_FOLLOW: &str = "\
+Print the output of the command with this key, wait for its end, and exit with its code. In a \
+fork, the command may have begun or ended before the fork. An unknown key is an error.";
+
+pub(crate) const COMMAND_FOLLOW_AFTER: &str = "\
+Examples:
+  tidepool command follow web build-42";
+
 pub(crate) const COMMAND_KILL: &str = "\
 Send a signal to a running command and to the processes of its session. The command's turn is \
 committed as usual. Background processes that started a session of their own keep running.";

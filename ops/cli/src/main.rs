@@ -93,6 +93,9 @@ async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
     match cli.command {
         Command::Exec(args) => return exec::run(&client, ui, args).await,
         Command::Run(args) => return commands::run::run(*args, &options, &client, ui).await,
+        Command::Running(commands::command::CommandCommand::Follow(args)) => {
+            return exec::follow_key(&client, ui, args).await;
+        }
         Command::Wait(args) => return commands::wait::run(args, &client, ui).await,
         Command::Ssh(args) => {
             let done = commands::ssh::run(args, &options, &client, ui).await;

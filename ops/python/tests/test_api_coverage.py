@@ -31,7 +31,11 @@ PLACES = {
     ),
     "ExecRequest": (
         Sandbox.start,
-        {"background": "`start` sets it", "tty": "the client has no terminals"},
+        {
+            "background": "`start` sets it",
+            "follow": "`follow` sets it",
+            "tty": "the client has no terminals",
+        },
     ),
     "ForkRequest": (Sandbox.fork, {"annotation": OF_GATEWAYS}),
     "ForkMany": (Sandbox.fork_many, {"annotation": OF_GATEWAYS}),

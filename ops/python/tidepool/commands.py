@@ -89,7 +89,7 @@ class AsyncCommand:
         self._stdin_lock = asyncio.Lock()
         self._change = change
         self._is_saved = False
-        self._is_replayed = False
+        self._is_recorded = False
 
     def __reduce__(self) -> tuple[object, ...]:
         arguments = (self._api, self._sandbox_id, self._request, self._stdin_bytes, self._change)
@@ -104,7 +104,7 @@ class AsyncCommand:
     async def _follow(self, *, may_be_late: bool) -> AsyncGenerator[ExecEvent, None]:
         """Unless the reader may be late by its own choice, a gap in the output masks."""
         # At the plain route, an older host would ignore these fields.
-        is_strict = self._request.get("service") or self._request.get("refuse_undone")
+        is_strict = any(map(self._request.get, ["service", "refuse_undone", "follow"]))
         prefix = "strict/" if is_strict else ""
         path = f"{prefix}sandboxes/{self._sandbox_id}/exec"
         progress = ExecProgress(is_saved=self._is_saved and not self._request.get("resume"))
@@ -128,9 +128,10 @@ class AsyncCommand:
                     raise describe_cut_answer("the answer ended before the command")
 
     async def _note_start(self, started: Started) -> tuple[Incident, ...]:
-        self._is_replayed = started.replayed
+        self._is_recorded = started.replayed or (started.resumed and started.pid is None)
         if self._change and self._change.key:
-            is_replay = started.replayed or started.resumed
+            # No earlier program has used the key of an inherited command in this sandbox.
+            is_replay = started.replayed or (started.resumed and not started.inherited)
             return await self._api.note_key(self._change.key, is_replay=is_replay)
         if self._change and not self._change.is_harmless:
             self._api.seen.note_change_without_key()
@@ -142,7 +143,7 @@ class AsyncCommand:
         if self._change and not self._change.key and not is_clean:
             self._api.seen.note_change_without_key()
         incidents, mask = merge_incidents(end.incidents, own), merge_incidents(own, end.mask)
-        if not self._is_replayed:
+        if not self._is_recorded:
             self._api.seen.note_present_mask(mask)
         self._api.seen.add([*mask, *incidents])
         for one in incidents:

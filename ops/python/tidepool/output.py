@@ -79,7 +79,7 @@ class ExecProgress:
         self._streams = {"stdout": StreamProgress(), "stderr": StreamProgress()}
         output_changed = line.get("output_changed", False)
         self._has_changed |= output_changed
-        origin = {"replayed": self._is_replay, "resumed": line.get("resumed", False)}
+        origin = {name: line.get(name, False) for name in ("replayed", "resumed", "inherited")}
         return [Started(self._pid, output_changed=output_changed, **origin)]
 
     def _take_output(self, stream: Stream, line: Json) -> list[ExecEvent]:

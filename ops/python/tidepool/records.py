@@ -294,6 +294,8 @@ class Started:
     """The command does not run: the recorded result of its key follows."""
     resumed: bool = field(default=False, kw_only=True, compare=False)
     """The command was started before, and goes on."""
+    inherited: bool = field(default=False, kw_only=True, compare=False)
+    """The command was started before this sandbox was forked."""
 
 
 @dataclass(frozen=True)

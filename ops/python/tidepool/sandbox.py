@@ -12,7 +12,7 @@ from typing import Any, Literal, Self, Unpack
 from urllib.parse import quote
 
 from .api import Api, RoomWait, choose_key, make_key
-from .changes import Change
+from .changes import Change, check_key
 from .commands import AsyncCommand, ExecOptions, build_request, stream_with_input
 from .egress import AsyncEgress, EgressPolicy, WriteInfo, WriteMode
 from .errors import CommandError, ConflictError, DeadSandboxError, InvalidError, NotFoundError
@@ -163,6 +163,15 @@ class AsyncSandbox:
         async with aclosing(started.stream()) as events:
             await anext(events)
         return started
+
+    async def follow(self, key: str, *, max_output: int | None = None) -> ExecResult:
+        """Waits for the command of `key`, which may have begun or ended before a fork.
+
+        It starts nothing, and is no replay. An unknown key raises `NotFoundError`.
+        """
+        check_key(key)
+        command = AsyncCommand(self._api, self.id, {"key": key, "argv": [], "follow": True})
+        return await command.wait(max_output=max_output)
 
     async def list_commands(self) -> list[AsyncCommand]:
         """Finds the running commands, also those of other clients."""

@@ -159,6 +159,7 @@ class Sandbox(Wrapper[AsyncSandbox]):
     exec = block(AsyncSandbox.exec)
     stream = derive(AsyncSandbox.stream, iterate)
     start = derive(AsyncSandbox.start, wait_for_command)
+    follow = block(AsyncSandbox.follow)
     list_commands = derive(AsyncSandbox.list_commands, wait_for_commands)
     read_log = block(AsyncSandbox.read_log)
     follow_log = derive(AsyncSandbox.follow_log, iterate)

@@ -49,9 +49,22 @@ pub struct ExecRequest {
     /// `rolled_back`. Default: the result is replayed and masked. Send it to the strict route.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub refuse_undone: bool,
+    /// Follows the command of `key`, which may have begun or ended before a fork. The request has
+    /// no other field, starts nothing, and is no replay. Send it to the strict route.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub follow: bool,
 }
 
 impl ExecRequest {
+    /// Builds the request that follows the command of a key.
+    pub fn to_follow(key: &str) -> Self {
+        Self {
+            key: key.to_owned(),
+            follow: true,
+            ..Self::default()
+        }
+    }
+
     /// Returns whether the command gets input that cannot be sent twice.
     pub fn is_interactive(&self) -> bool {
         (self.stdin || self.tty.is_some()) && !self.background
@@ -138,6 +151,9 @@ pub enum ExecEvent {
         /// The command was started before, and goes on.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         resumed: bool,
+        /// The command was started before this sandbox was forked.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        inherited: bool,
         /// The command goes on from a checkpoint, but its output differs from the output that was
         /// sent. The new output follows from its beginning.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]

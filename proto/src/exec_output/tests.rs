@@ -15,6 +15,7 @@ fn start(resumed: bool) -> Vec<ExecEvent> {
         turn: TurnNo(2),
         replayed: false,
         resumed,
+        inherited: false,
         output_changed: false,
         pid: Some(7),
     }]

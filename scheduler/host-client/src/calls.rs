@@ -455,7 +455,7 @@ pub fn read_compose(request: &ReadCompose) -> Call<ComposeReading> {
 // Commands
 
 pub fn run_exec(sandbox: &str, request: &ExecRequest) -> Call<Events<ExecEvent>> {
-    let is_strict = request.service.is_some() || request.refuse_undone;
+    let is_strict = request.service.is_some() || request.refuse_undone || request.follow;
     let route = post_action(sandbox, "exec", is_strict);
     route.json(request).events()
 }

@@ -9,6 +9,7 @@ use tidepool_proto::error::ErrorKind;
 
 use crate::args::{SandboxArg, parse_not_empty};
 use crate::client::Client;
+use crate::exec::FollowArgs;
 use crate::failure::Failure;
 use crate::help;
 use crate::human;
@@ -23,6 +24,9 @@ pub(crate) enum CommandCommand {
         #[arg(value_parser = parse_not_empty)]
         sandbox: Option<String>,
     },
+    /// Print the output of a command until it ends, and start nothing
+    #[command(long_about = help::COMMAND_FOLLOW, after_help = help::COMMAND_FOLLOW_AFTER)]
+    Follow(FollowArgs),
     /// End a running command with a signal
     #[command(long_about = help::COMMAND_KILL, after_help = help::COMMAND_KILL_AFTER)]
     Kill(KillArgs),
@@ -74,6 +78,7 @@ pub(crate) async fn run(command: CommandCommand, client: &Client, ui: Ui) -> Res
             };
             ui.print_result(&commands, || command_table(&commands))
         }
+        CommandCommand::Follow(_) => unreachable!("`main` runs it, for its exit code"),
         CommandCommand::Kill(args) => kill_command(args, client, ui).await,
     }
 }

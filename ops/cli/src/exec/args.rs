@@ -17,6 +17,15 @@ pub(crate) struct ExecArgs {
     pub(crate) options: ExecOptions,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct FollowArgs {
+    #[command(flatten)]
+    pub(super) sandbox: SandboxArg,
+    /// Key with which the command was started
+    #[arg(value_parser = parse_key)]
+    pub(super) key: String,
+}
+
 /// A command, and how it runs.
 #[derive(Debug, Args)]
 pub(crate) struct ExecOptions {

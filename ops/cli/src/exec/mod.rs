@@ -36,7 +36,7 @@ use crate::signals::{self, Caught, Signals};
 use crate::terminal::{self, RawMode};
 use crate::ui::Ui;
 use crate::variables::collect_variables;
-pub(crate) use args::{ExecArgs, ExecOptions};
+pub(crate) use args::{ExecArgs, ExecOptions, FollowArgs};
 use screen::Screen;
 use sink::{CollectedOutput, OutputSink, WriterState};
 use stdin::Input;
@@ -97,7 +97,22 @@ pub(crate) async fn run(client: &Client, ui: Ui, args: ExecArgs) -> Result<u8, F
         let document = serde_json::json!({"key": exec.request.key, "started": code == 0});
         return ui.print_result(&document, String::new).map(|()| code);
     }
-    let (sink, writer) = if ui.json {
+    wait_for_result(exec).await
+}
+
+/// Follows the command of a key, and returns the exit code for this process.
+pub(crate) async fn follow_key(client: &Client, ui: Ui, args: FollowArgs) -> Result<u8, Failure> {
+    let exec = Exec {
+        client: client.clone(),
+        ui,
+        sandbox: args.sandbox.name,
+        request: ExecRequest::to_follow(&args.key),
+    };
+    wait_for_result(exec).await
+}
+
+async fn wait_for_result(exec: Exec) -> Result<u8, Failure> {
+    let (sink, writer) = if exec.ui.json {
         OutputSink::collect()
     } else {
         OutputSink::stream(exec.request.tty.is_some() && std::io::stdout().is_terminal())?
@@ -148,6 +163,7 @@ impl Exec {
             checkpoint_every_ms: args.checkpoint_every.map(|t| t.as_millis() as u64),
             resume: args.resume,
             refuse_undone: args.refuse_undone,
+            follow: false,
             key,
         };
         Ok(Self {

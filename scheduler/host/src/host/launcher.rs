@@ -176,7 +176,9 @@ impl Launcher {
             running.instance.resume().await?;
             drop(freezer);
             // The jobs in a fork's first checkpoint belong to its parent.
-            let taken = self.take_over_jobs(sandbox, &mut running, is_new_fork);
+            let notes = is_new_fork.then(|| self.context.store.open_notes(manifest));
+            let inherited = notes.transpose()?.map(|notes| notes.open_jobs);
+            let taken = self.take_over_jobs(sandbox, &mut running, inherited.as_deref());
             taken.await.map_err(offer_files_only)?;
             running.jobs.mark_dumped();
         }
@@ -222,7 +224,7 @@ impl Launcher {
             running.update_pause_mark(&self.context);
             self.assume_jobs(&mut running, newest)?;
         } else {
-            self.take_over_jobs(sandbox, &mut running, false).await?;
+            self.take_over_jobs(sandbox, &mut running, None).await?;
         }
         Ok(Adoption::Alive(running))
     }
@@ -384,11 +386,12 @@ impl Launcher {
 
     /// Goes through the jobs of a restored or adopted init. A job without a committed turn is
     /// opened again, so that a repeated exec finds it. File jobs are killed: their request is gone.
+    /// In a new fork, `inherited` has the keys of the parent's jobs that had no turn yet.
     pub(crate) async fn take_over_jobs(
         &self,
         sandbox: &Arc<Sandbox>,
         running: &mut RunningSandbox,
-        is_fork: bool,
+        inherited: Option<&[String]>,
     ) -> Result<()> {
         let store = &self.context.store;
         // `None` lets the host choose the interval. These checkpoints stop if no job keeps a clone.
@@ -398,7 +401,8 @@ impl Launcher {
         for member in running.list_members() {
             for job in member.init.list().await? {
                 let (key, has_ended) = (job.job, job.status.is_some());
-                let is_settled = (is_fork && has_ended) || committed.as_ref() == Some(&key);
+                let is_of_parent = has_ended && inherited.is_some_and(|open| !open.contains(&key));
+                let is_settled = is_of_parent || committed.as_ref() == Some(&key);
                 if key == SERVICE_JOB {
                     continue;
                 }

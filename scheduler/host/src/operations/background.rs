@@ -40,6 +40,8 @@ pub(crate) struct StartGate {
     pub(crate) sandbox: Arc<Sandbox>,
     pub(crate) events: Receiver<ExecEvent>,
     pub(crate) client: Sender<ExecEvent>,
+    /// The client only follows the command, and so does not act on its start.
+    pub(crate) is_following: bool,
 }
 
 impl StartGate {
@@ -67,6 +69,9 @@ impl StartGate {
     /// Collects the first events, until the client may know of the start.
     async fn hold_start(&mut self) -> Vec<ExecEvent> {
         let mut held = Vec::from_iter(self.events.recv().await);
+        if self.is_following {
+            return held;
+        }
         let Some(ExecEvent::Started {
             key,
             resumed,

@@ -321,6 +321,7 @@ fn plan_fork(
         let page = open_book(&plan.notes, request, None).write_page(FIRST_TURN, None);
         let kept = CheckpointNotes {
             ledger: plan.notes.ledger.clone(),
+            ended: plan.notes.ended.clone(),
             mask: page.save_mask(),
             ..CheckpointNotes::default()
         };

@@ -65,7 +65,7 @@ pub(crate) async fn resume_sandbox(host: &Host, which: &SandboxRef) -> Result<Sa
         running.count_pause(now_ms().saturating_sub(since_ms)).await;
     }
     if running.are_jobs_unlisted
-        && let Err(e) = host.launcher.take_over_jobs(&sandbox, running, false).await
+        && let Err(e) = host.launcher.take_over_jobs(&sandbox, running, None).await
     {
         set_frozen(host, &sandbox, running, true).await?;
         return Err(e.context(format!("{} stays paused", sandbox.record.name)));

@@ -4,6 +4,7 @@ use tidepool_proto::api::Incident;
 use tidepool_proto::mask::Disturbance;
 use tidepool_proto::turn::{TurnRecord, Verdict};
 use tidepool_proto::turn_notes::TurnNote;
+use tidepool_proto::{SandboxId, TurnNo};
 use tidepool_scheduler_core::undone::TurnFate;
 
 use crate::error::Result;
@@ -21,14 +22,26 @@ pub(crate) async fn judge_replay(
     sandbox: &Sandbox,
     turn: &TurnRecord,
 ) -> Result<Incident> {
+    let is_undone = is_undone_at(host, sandbox.id, turn, TurnNo(u64::MAX)).await?;
+    let turn = turn.turn;
+    Ok(Disturbance::Replay { turn, is_undone }.judge())
+}
+
+/// Returns whether the state at the end of the turn `until` has not followed from `turn`.
+pub(crate) async fn is_undone_at(
+    host: &Host,
+    sandbox: SandboxId,
+    turn: &TurnRecord,
+    until: TurnNo,
+) -> Result<bool> {
     let mut fate = TurnFate::new(turn.checkpoint, turn.verdict != Verdict::Clean);
     let mut last = turn.clone();
     loop {
-        let page = host.store.read_turns(sandbox.id, last.turn.next(), PAGE);
-        let page = page.await?;
+        let page = host.store.read_turns(sandbox, last.turn.next(), PAGE);
+        let mut page = page.await?;
+        page.retain(|next| next.record.turn <= until);
         if page.is_empty() {
-            let (turn, is_undone) = (turn.turn, fate.is_undone());
-            return Ok(Disturbance::Replay { turn, is_undone }.judge());
+            return Ok(fate.is_undone());
         }
         for next in page {
             fate.follow(next.record.checkpoint, is_rollback(&last, &next.record));

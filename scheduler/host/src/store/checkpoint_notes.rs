@@ -11,6 +11,7 @@ use tidepool_runtime::SandboxSpec;
 use tidepool_scheduler_core::incident_book::SavedMask;
 
 use crate::error::{HostError, Result};
+use crate::store::ended_commands::EndedCommands;
 use crate::store::records::is_unsealed;
 use crate::store::transfer::Store;
 
@@ -42,6 +43,9 @@ pub(crate) struct CheckpointNotes {
     /// The keys of commands that had begun and had no turn yet. The files hold part of their work.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) open_jobs: Vec<String>,
+    /// The agents and background commands that have ended in this state.
+    #[serde(skip_serializing_if = "EndedCommands::is_empty")]
+    pub(crate) ended: EndedCommands,
     /// The addresses that the processes of a filtered sandbox have got for allowed names.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) names: KnownNames,

@@ -5,6 +5,7 @@ pub(crate) mod checkpoint_notes;
 pub mod chunk_cache;
 mod earlier_keys;
 mod encoder;
+pub(crate) mod ended_commands;
 pub(crate) mod first_reads;
 pub(crate) mod head;
 mod heartbeat;

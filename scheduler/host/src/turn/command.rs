@@ -9,6 +9,7 @@ use tidepool_scheduler_core::incident_book::CommandEnd;
 
 use crate::clock::now_ms;
 use crate::engine::Priority;
+use crate::store::ended_commands::CommandName;
 use crate::store::output::CommandOutput;
 
 /// Converts init's status of a job.
@@ -30,6 +31,10 @@ pub(crate) struct FinishedCommand {
     pub(crate) output: Option<CommandOutput>,
     /// Tells the book of incidents about the command. None for a checkpoint without a command.
     pub(crate) end: Option<CommandEnd>,
+    /// Set for an agent or a background command, which no later fork may repeat.
+    pub(crate) name: Option<CommandName>,
+    /// The command has asked a model, so a checkpoint notes its end even if nothing has changed.
+    pub(crate) is_agent: bool,
     /// The digest of a written file or archive.
     pub(crate) content: Option<String>,
     pub(crate) priority: Priority,
@@ -62,6 +67,8 @@ impl FinishedCommand {
             started_ms: now_ms(),
             output: None,
             end: None,
+            name: None,
+            is_agent: false,
             content: None,
             priority: Priority::new(Urgency::Waiting),
             is_files_only: false,

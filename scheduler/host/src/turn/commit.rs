@@ -39,7 +39,7 @@ impl NewTurn<'_> {
         uploaded: Uploaded,
     ) -> Result<CommittedTurn> {
         let (sandbox, sent) = (self.sandbox, uploaded.sent);
-        let change = self.compare_with_previous(host)?;
+        let change = self.compare_with_previous(host, command)?;
         let paths = self.list_changed_paths(host, &change).await;
         let checkpoint = self.build_checkpoint(host, command, &change);
         let _slot = match checkpoint {

@@ -91,7 +91,11 @@ pub(crate) fn build_host_record(
 }
 
 impl NewTurn<'_> {
-    pub(crate) fn compare_with_previous(&self, host: &HostContext) -> Result<StateChange> {
+    pub(crate) fn compare_with_previous(
+        &self,
+        host: &HostContext,
+        command: &FinishedCommand,
+    ) -> Result<StateChange> {
         let (capture, previous) = (self.capture, self.previous.map(|(_, manifest)| manifest));
         let captured = capture.files.as_ref();
         let files = captured.map(|files| (files.tree, files.bytes));
@@ -115,6 +119,7 @@ impl NewTurn<'_> {
         let ignorable = captured.and_then(|files| files.ignorable.as_ref());
         let has_new_notes = notes
             .is_some_and(|own| own.ledger != self.ledger || self.page.needs_checkpoint(&own.mask));
+        let has_new_notes = has_new_notes || command.is_agent;
         Ok(compare_states(before, now, ignorable, has_new_notes))
     }
 
@@ -188,7 +193,11 @@ impl NewTurn<'_> {
         let capture = self.capture;
         let backend = host.backends.choose(&self.running.local.spec).ok();
         let xsave_bytes = backend.and_then(|backend| backend.xsave_bytes());
+        let earlier = self
+            .previous
+            .and_then(|(_, own)| host.store.open_notes(own).ok());
         CheckpointNotes {
+            ended: earlier.unwrap_or_default().ended.with(command.name),
             xsave_bytes: capture.processes.as_ref().and(xsave_bytes),
             beside_tree: capture.beside_tree.clone(),
             lacks_processes: (capture.lacks_processes.as_ref()).map(|why| shorten(why, MAX_REASON)),

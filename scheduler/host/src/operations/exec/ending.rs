@@ -8,7 +8,8 @@ use tidepool_basics::tasks;
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_proto::api::{
-    ExecEvent, ExecRequest, Incident, IncidentKind, ResultDurability, SandboxState, TurnInfo,
+    END_WITH_STREAMS, ExecEvent, ExecRequest, Incident, IncidentKind, ResultDurability,
+    SandboxState, TurnInfo,
 };
 use tidepool_proto::mask::Disturbance;
 use tidepool_proto::turn::{ExitStatus, MAX_RERUN};
@@ -16,6 +17,7 @@ use tidepool_runtime::SandboxError;
 use tidepool_scheduler_core::incident_book::CommandEnd;
 use tokio::sync::{mpsc, oneshot};
 
+use super::inherited::name_command;
 use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
@@ -46,6 +48,8 @@ pub(super) struct EndedCommand {
     pub(super) started_ms: u64,
     /// The newest turn at its start. `None` if this request did not start a program.
     pub(super) began_after: Option<TurnNo>,
+    /// The count of the sandbox's calls to a model at its start.
+    pub(super) calls_before: u64,
     /// Closed when the client is gone.
     pub(super) client: mpsc::WeakSender<ExecEvent>,
     /// The time for which the client has not taken the output.
@@ -137,6 +141,9 @@ impl EndedCommand {
             }
         }
         end.is_read = self.has_reader();
+        let is_agent = self.may_be_agent(running);
+        let name =
+            (is_agent || self.has_left_its_caller()).then(|| name_command(host, &self.request));
         let incidents = running.book.lock().list_for_result(&end);
         let freeze = incidents.find(IncidentKind::HostFreeze).cloned();
         let freeze = freeze.filter(|own| !own.masked);
@@ -148,6 +155,8 @@ impl EndedCommand {
             started_ms: self.started_ms,
             end: Some(end),
             output: Some(output),
+            name,
+            is_agent,
             ..FinishedCommand::of_command(key.clone(), self.description.clone())
         };
         let ended = match rerun {
@@ -220,10 +229,35 @@ impl EndedCommand {
         found
     }
 
+    /// Returns whether the command may have asked a model. Another host or an earlier daemon may
+    /// have seen the calls of a job that this request has not started.
+    fn may_be_agent(&self, running: &RunningSandbox) -> bool {
+        let has_seen_calls = self.sandbox.sent_calls.count_sent() != self.calls_before;
+        running.proxy.is_some()
+            && (has_seen_calls || self.began_after.is_none())
+            && self.may_be_followed()
+    }
+
+    /// Returns whether it is a background command. Python's `exec` with input only looks like one:
+    /// its caller stays until the end.
+    fn has_left_its_caller(&self) -> bool {
+        let has_caller = self.request.stdin && self.began_after.is_some() && self.is_listening();
+        self.request.background && !has_caller && self.may_be_followed()
+    }
+
+    /// The file tool, `tidepool ssh` and the E2B gateway send no key of a parent to its fork.
+    fn may_be_followed(&self) -> bool {
+        let is_of_gateway = self.request.env.iter().any(|own| own == END_WITH_STREAMS);
+        !(is_of_gateway || is_file_tool(&self.request) || is_of_ssh(&self.request.key))
+    }
+
+    fn is_listening(&self) -> bool {
+        self.client.upgrade().is_some_and(|tx| !tx.is_closed())
+    }
+
     /// Returns whether a caller is going to read the incidents in the result.
     fn has_reader(&self) -> bool {
-        let is_listening = self.client.upgrade().is_some_and(|tx| !tx.is_closed());
-        is_listening && !self.request.background && !is_file_tool(&self.request)
+        self.is_listening() && !self.request.background && !is_file_tool(&self.request)
     }
 
     /// Encodes the command for a restore. Returns `None` if its result has to wait for the

@@ -9,9 +9,12 @@
 //!
 //! Several commands run side by side. The end of each is a boundary.
 //!
-//! [`ending`] ends the turn, and [`crate::store::output`] keeps the output.
+//! [`ending`] ends the turn, and [`crate::store::output`] keeps the output. [`following`] serves a
+//! request that starts nothing, and [`inherited`] knows the commands from before a fork.
 
 mod ending;
+mod following;
+mod inherited;
 mod request;
 pub(crate) mod rerun;
 
@@ -25,7 +28,7 @@ use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_proto::api::*;
 use tidepool_proto::exec_output::OutputOrder;
 use tidepool_proto::mask::Disturbance;
-use tidepool_proto::turn::{ExitStatus, RequestDigest, TurnRecord};
+use tidepool_proto::turn::{ExecResult, ExitStatus, RequestDigest, TurnRecord};
 use tidepool_proto::{ErrorReason, TurnNo};
 use tidepool_runtime::{
     ErrorKind as InitErrorKind, InitClient, Job, JobControl, JobEvent, SandboxError, SignalScope,
@@ -33,8 +36,10 @@ use tidepool_runtime::{
 use tokio::sync::{MutexGuard, mpsc, watch};
 
 use self::ending::{EndedCommand, is_file_tool, is_ssh_helper};
+use self::following::{Ended, complete_request, describe_unknown_key, find_ended};
+use self::inherited::{is_inherited_job, refuse_repetition};
 pub(crate) use self::request::check_request;
-use self::request::{job_request, spawn_job};
+use self::request::{digest_request, job_request, spawn_job};
 use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
@@ -71,6 +76,15 @@ pub(crate) async fn run_exec(
     mut request: ExecRequest,
     mut tx: mpsc::Sender<ExecEvent>,
 ) {
+    if request.follow {
+        request = match complete_request(&host, &sandbox, request).await {
+            Ok(request) => request,
+            Err(e) => {
+                let error = explain_failure(&host, &sandbox, e).await.to_api();
+                return drop(tx.send(ExecEvent::Error { error }).await);
+            }
+        };
+    }
     match sandbox.record.name_service(request.service.as_deref()) {
         Ok(service) => request.service = service,
         Err(e) => return drop(tx.send(ExecEvent::Error { error: e.to_api() }).await),
@@ -82,14 +96,12 @@ pub(crate) async fn run_exec(
             sandbox: sandbox.clone(),
             events,
             client: std::mem::replace(&mut tx, to_gate),
+            is_following: request.follow,
         };
         tasks::spawn(gate.run());
     }
-    let service = request.service.as_deref().unwrap_or_default();
-    let place = [&sandbox.id.0[..], service.as_bytes()].concat();
-    let digest_key = (host.store.key).derive("tidepool v1 exec request", &place);
     let exec = Exec {
-        digest: RequestDigest(job_request(&request).digest(&digest_key)),
+        digest: digest_request(&host, sandbox.id, &request),
         sandbox: sandbox.clone(),
         host: host.clone(),
         request,
@@ -135,6 +147,9 @@ impl Exec {
     /// Answers from the journal, or runs the command and commits its turn. Returns the last event.
     async fn run(self) -> Result<ExecEvent> {
         let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
+        if self.request.follow && self.request.argv.is_empty() {
+            return self.follow_ended().await;
+        }
         let mut using = Some(use_sandbox(host, sandbox).await?);
         let _shown = self.show_command().await?;
         self.catch_up_on_checkpoint().await;
@@ -158,6 +173,7 @@ impl Exec {
             }
         };
         let (started_ms, turn_before) = (now_ms(), state.turn);
+        let calls_before = sandbox.sent_calls.count_sent();
         let (copy, job) = self.start_job(state).await?;
         let is_new = matches!(&job, StartedJob::Runs(job) if job.new);
         let output = match job {
@@ -177,6 +193,7 @@ impl Exec {
             description: self.describe(MAX_RECORDED_COMMAND),
             started_ms,
             began_after: is_new.then_some(turn_before),
+            calls_before,
             client: self.tx.downgrade(),
             client_wait: Duration::from_micros(self.client_wait_us.load(Relaxed)),
         };
@@ -190,6 +207,14 @@ impl Exec {
             truncated,
             output_changed: false,
         })
+    }
+
+    /// Answers a request that follows a key without a job.
+    async fn follow_ended(&self) -> Result<ExecEvent> {
+        match find_ended(&self.host, &self.sandbox, &self.request.key).await? {
+            Ended::Here(turn) => self.replay(turn).await,
+            Ended::BeforeFork(turn) => self.send_result(&turn, None, true).await,
+        }
     }
 
     /// Lets the sandbox sleep once no client waits for the command. Its job goes on after the
@@ -255,6 +280,9 @@ impl Exec {
         mut state: MutexGuard<'_, TurnState>,
     ) -> Result<(SandboxCopy, StartedJob)> {
         let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
+        if !sandbox.active_here(&mut state)?.jobs.contains(key) && !self.request.follow {
+            refuse_repetition(host, sandbox, &state, &self.request).await?;
+        }
         let running = sandbox.active_here(&mut state)?;
         let service = self.request.service.as_deref();
         if let Some(other) = running
@@ -271,6 +299,7 @@ impl Exec {
         let resume_key = self.derive_resume_key();
         let began = running.book.lock().place_bookmark();
         let started = match self.request.resume.as_ref().zip(resume_key.as_ref()) {
+            _ if self.request.follow => copy.init.attach(key, 0, 0).await,
             Some((script, key)) if host.store.find_turn(sandbox.id, key).await?.is_some() => {
                 self.resume_job(&copy.init, script, &variables).await
             }
@@ -286,6 +315,9 @@ impl Exec {
                 StartedJob::Runs(job)
             }
             Err(SandboxError::Refused { kind, text }) => match kind {
+                InitErrorKind::NotFound if self.request.follow => {
+                    return Err(describe_unknown_key(sandbox, key));
+                }
                 InitErrorKind::Conflict => {
                     return Err(used_key(key, "its turn is not committed yet"));
                 }
@@ -333,29 +365,45 @@ impl Exec {
 
     /// Answers a journaled key as it was answered first.
     async fn replay(&self, journaled: StoredTurn) -> Result<ExecEvent> {
-        let mut info = journaled.info();
-        let (key, turn) = (&info.key, info.turn);
-        let Some(result) = &journaled.record.result else {
-            return Err(HostError::conflict(format!(
-                "key {key} is that of turn {turn}, which ran no command"
-            )));
-        };
-        if result.request.is_some_and(|first| first != self.digest) {
-            let by = format!("turn {turn} ran {:?}", shorten(&info.command, MAX_COMMAND));
-            return Err(used_key(key, &by));
+        let record = &journaled.record;
+        let first = require_result(record)?.request;
+        if !self.request.follow && first.is_some_and(|first| first != self.digest) {
+            let command = shorten(&record.command, MAX_COMMAND);
+            let by = format!("turn {} ran {command:?}", record.turn);
+            return Err(used_key(&record.key, &by));
         }
-        if let Some(incident) = self.describe_replay(&journaled.record).await? {
+        let incident = self.describe_replay(record).await?;
+        self.send_result(&journaled, incident, false).await
+    }
+
+    /// Sends the output of a journaled command, and returns its end.
+    async fn send_result(
+        &self,
+        journaled: &StoredTurn,
+        incident: Option<Incident>,
+        inherited: bool,
+    ) -> Result<ExecEvent> {
+        let (mut info, result) = (journaled.info(), require_result(&journaled.record)?);
+        if let Some(incident) = incident {
             info.add_incident(incident);
         }
+        let (turn, follows) = (info.turn, self.request.follow);
         // A truncated record has lost its offsets. It would seem to differ from the same output.
         if !(result.truncated && self.has_read_along.load(Relaxed)) {
-            // A background command counts as resumed: its start was committed, so it has not
-            // started anew.
-            self.send_started(Some(turn), self.request.background, None)
-                .await;
+            let started = ExecEvent::Started {
+                key: self.request.key.clone(),
+                turn,
+                replayed: !follows,
+                // The start of a background command was committed, so it has not started anew.
+                resumed: self.request.background || follows,
+                inherited,
+                output_changed: false,
+                pid: None,
+            };
+            let _ = self.tx.send(started).await;
             let order = OutputOrder::read_from(&journaled.record.evidence);
             send_journaled(&self.host.store, result, &order, &self.tx).await?;
-            if order.is_cut() && !self.has_read_along.load(Relaxed) {
+            if order.is_cut() && !follows && !self.has_read_along.load(Relaxed) {
                 info.add_incident(Disturbance::ReorderedReplay(turn).judge());
             }
         }
@@ -388,21 +436,25 @@ impl Exec {
             return Err(HostError::conflict(text).because(ErrorReason::RolledBack));
         }
         // Repeating its request is the usual way to wait for a background command.
-        if self.request.background && !incident.masked {
+        if (self.request.background || self.request.follow) && !incident.masked {
             return Ok(None);
         }
         log_replay(host, sandbox, turn, &incident).await;
         Ok(Some(incident))
     }
 
-    /// Tells the client of the start. `journaled` is the turn whose result is replayed.
-    async fn send_started(&self, journaled: Option<TurnNo>, resumed: bool, pid: Option<u32>) {
+    /// Tells the client of the start of a command that has no turn yet.
+    async fn send_started(&self, resumed: bool, pid: Option<u32>) {
         let key = self.request.key.clone();
+        // In doubt, the client takes the command for one of an earlier trainer.
+        let inherited = resumed
+            && (is_inherited_job(&self.host, &self.sandbox, &key).await).unwrap_or_default();
         let started = ExecEvent::Started {
             key,
-            turn: journaled.unwrap_or_else(|| TurnNo(self.sandbox.info().turn.0 + 1)),
-            replayed: journaled.is_some(),
+            turn: TurnNo(self.sandbox.info().turn.0 + 1),
+            replayed: false,
             resumed,
+            inherited,
             output_changed: false,
             pid,
         };
@@ -411,7 +463,7 @@ impl Exec {
 
     /// Ends a command that has no program to run as a shell would: with a message and this code.
     async fn fail_as_shell(&self, code: u8, why: &str) -> CommandOutput {
-        self.send_started(None, false, None).await;
+        self.send_started(false, None).await;
         let message = format!("tidepool: {why}\n");
         let event = output_event(OutputStream::Stderr, 0, message.as_bytes());
         let _ = self.tx.send(event).await;
@@ -446,7 +498,7 @@ impl Exec {
         let every = self.request.checkpoint_every_ms.map(Duration::from_millis);
         let _checkpoints = begin_checkpoints(&self.host, &self.sandbox, every);
         self.set_control(&job);
-        self.send_started(None, !job.new, Some(job.pid)).await;
+        self.send_started(!job.new, Some(job.pid)).await;
         let (mut stdout, mut stderr) = (self.create_spool(), self.create_spool());
         let mut order = OutputOrder::default();
         let mut needs_client = self.request.stdin && !self.request.background;
@@ -544,7 +596,7 @@ impl Exec {
             let mut earlier = {
                 let mut commands = self.sandbox.running_commands().lock();
                 match commands.iter().find(|command| command.key == *key) {
-                    Some(other) if other.digest != self.digest => {
+                    Some(other) if other.digest != self.digest && !self.request.follow => {
                         return Err(used_key(key, "it runs now"));
                     }
                     Some(same) => same.on_end.subscribe(),
@@ -574,7 +626,7 @@ impl Exec {
             }
             tokio::time::sleep(ATTACH_PAUSE).await;
         };
-        self.send_started(None, true, Some(job.pid)).await;
+        self.send_started(true, Some(job.pid)).await;
         while let Some(event) = job.events.recv().await {
             let event = match event {
                 JobEvent::Stdout { offset, data } => {
@@ -636,6 +688,15 @@ async fn hang_up(control: &JobControl) {
     ] {
         done.unwrap_or_else(|e| tracing::debug!(error = %e, "a command could not be hung up"));
     }
+}
+
+fn require_result(record: &TurnRecord) -> Result<&ExecResult> {
+    record.result.as_ref().ok_or_else(|| {
+        let (key, turn) = (&record.key, record.turn);
+        HostError::conflict(format!(
+            "key {key} is that of turn {turn}, which ran no command"
+        ))
+    })
 }
 
 /// The error for a key that belongs to another command.

@@ -1,16 +1,26 @@
 //! Checks an exec request, and translates it for the sandbox's init.
 
+use tidepool_proto::SandboxId;
 use tidepool_proto::api::ExecRequest;
+use tidepool_proto::turn::RequestDigest;
 use tidepool_runtime::{ErrorKind as InitErrorKind, InitClient, Job, JobRequest, SandboxError};
 
 use crate::error::{HostError, Result};
-use crate::key::checked_key;
+use crate::host::Host;
+use crate::key::{check_key, checked_key};
 
 /// Arguments and environment of an exec at the most, in bytes. The kernel takes no more.
 const MAX_ARGUMENTS: usize = 2 << 20;
 
 /// Validates an exec request, and generates a key if it has none.
 pub(crate) fn check_request(mut request: ExecRequest) -> Result<ExecRequest> {
+    if request.follow {
+        if request.key.is_empty() || request != ExecRequest::to_follow(&request.key) {
+            let text = "a request that follows a command has that command's key, and nothing else";
+            return Err(HostError::invalid(text));
+        }
+        return check_key(&request.key).map(|()| request);
+    }
     if request.argv.is_empty() || request.argv[0].is_empty() {
         return Err(HostError::invalid("there is no command to run"));
     }
@@ -35,6 +45,14 @@ pub(crate) fn check_request(mut request: ExecRequest) -> Result<ExecRequest> {
         return Err(HostError::invalid(format!("{bad:?} is not KEY=VALUE")));
     }
     Ok(request)
+}
+
+/// Hashes a request to a sandbox, to tell its retry from another command with the same key.
+pub(super) fn digest_request(host: &Host, id: SandboxId, request: &ExecRequest) -> RequestDigest {
+    let service = request.service.as_deref().unwrap_or_default();
+    let place = [&id.0[..], service.as_bytes()].concat();
+    let key = (host.store.key).derive("tidepool v1 exec request", &place);
+    RequestDigest(job_request(request).digest(&key))
 }
 
 /// Builds the job that runs the command. Its id is the idempotency key.
@@ -97,6 +115,13 @@ mod tests {
         assert!(good.key.starts_with("exec-"));
         assert!(check_request(request(&[])).is_err());
         assert!(check_request(request(&["a\0b"])).is_err());
+        assert!(check_request(ExecRequest::to_follow("k")).is_ok());
+        assert!(check_request(ExecRequest::to_follow("")).is_err());
+        let both = ExecRequest {
+            argv: vec!["ls".into()],
+            ..ExecRequest::to_follow("k")
+        };
+        assert!(check_request(both).is_err());
         for env in ["", "X", "=x"] {
             let r = ExecRequest {
                 env: vec![env.into()],

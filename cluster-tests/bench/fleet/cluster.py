@@ -142,12 +142,18 @@ class Cluster:
             self._remove_sandboxes()
             run_all(self.start_host, self._addresses.keys() - self.living.keys(), 4)
             # After an error, creations may still be under way.
-            wait_until("no instance is left", self._remove_sandboxes)
+            self.wait_until_empty()
+
+    def wait_until_empty(self) -> None:
+        wait_until("no instance is left", self._remove_sandboxes)
 
     def _remove_sandboxes(self) -> bool:
         """Returns whether the instances of all hosts are gone."""
         run_all(self.remove, [info["id"] for info in self.list_sandboxes()])
-        return not any(self.directory.glob("*/state/run/sandboxes/*"))
+        return not self.list_instance_directories()
+
+    def list_instance_directories(self) -> list[Path]:
+        return list(self.directory.glob("*/state/run/sandboxes/*"))
 
 
 @contextmanager

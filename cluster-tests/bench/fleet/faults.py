@@ -27,6 +27,7 @@ STORE_OUTAGE_S = 16
 NO_ROOM_S = 16
 # A slow store works for a moment after each pause. No pause lasts as long as a lease.
 SLOW_STORE_S, STORE_PAUSES_S, STORE_WORK_S = 14, [0.4, 1, 2], 0.04
+CLEANUP_S = 45
 HOGS = 3
 NEIGHBOURS = 6
 HOST_DISK = "16G"
@@ -62,6 +63,13 @@ class FaultyCluster(Cluster):
         run("mkfs.ext4", "-q", "-m0", "-O^has_journal", state.with_name("disk"), HOST_DISK)
         run("mount", "-o", "loop,noinit_itable", state.with_name("disk"), state)
         super().add_host()
+
+    def wait_until_empty(self) -> None:
+        """A killed daemon can leave a directory behind, which must not cost a run its figures."""
+        try:
+            wait_until("no instance is left", self._remove_sandboxes, CLEANUP_S)
+        except TimeoutError:
+            say(f"warning: the hosts have left {list(map(str, self.list_instance_directories()))}")
 
 
 def kill_host(cluster: Cluster, host: str) -> None:

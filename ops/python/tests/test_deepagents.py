@@ -59,6 +59,12 @@ def test_example_runs_its_tool_in_the_sandbox():
     assert deep_agent.main(IMAGE, model) == "42\n"
 
 
+def test_command_that_cannot_start_is_a_result(sandbox):
+    for command, why in [("echo \0", "NUL"), ("echo \ud800", "surrogate"), ("x" * 3_000_000, "")]:
+        result = TidepoolBackend(sandbox).execute(command)
+        assert result.exit_code == 1 and why in result.output
+
+
 def test_failed_read_brings_the_mask(sandbox):
     backend = TidepoolBackend(sandbox)
     mask_sandbox(sandbox)

@@ -27,6 +27,18 @@ def test_environment_reports_failures_and_ends_when_dropped(client):
         client.get(name)
 
 
+def test_command_goes_on_after_its_time_limit_also_in_a_fork_and_after_a_restore():
+    environment = TidepoolEnvironment(image=IMAGE, cwd="/testbed")
+    script = "until [ -e go ]; do sleep 0.1; done; echo text; echo once >>late"
+    assert environment.execute({"command": script}, timeout=3)["returncode"] == -1
+    sandbox, finish = environment.sandbox, "touch go; until [ -s late ]; do sleep 0.1; done"
+    sandbox.restore(force=True)
+    with sandbox.fork() as fork:
+        for one in [fork, sandbox]:
+            assert one.exec(f"{finish}; cat late", timeout=60).text == "once\n"
+    environment.cleanup()
+
+
 def test_trajectory_has_the_mask():
     environment = TidepoolEnvironment(image=IMAGE)
     assert environment.serialize()["info"]["tidepool"]["masked"] is False

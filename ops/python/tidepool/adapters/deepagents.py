@@ -3,8 +3,8 @@
 from deepagents.backends.protocol import ExecuteResponse, FileDownloadResponse, FileUploadResponse
 from deepagents.backends.sandbox import BaseSandbox
 
-from .. import Incident, MaskedError, Sandbox
-from . import MAX_OUTPUT_BYTES, merge_output
+from .. import Incident, InvalidError, MaskedError, Sandbox
+from . import MAX_OUTPUT_BYTES, merge_output, translate_newlines
 from .masks import MaskKeeper
 
 FILE_ERRORS = {
@@ -44,10 +44,16 @@ class TidepoolBackend(BaseSandbox):
     def execute(self, command: str, *, timeout: int | None = None) -> ExecuteResponse:
         timeout = self._timeout if timeout is None else timeout
         argv = merge_output(["bash", "-c", command])
-        with self._mask.watch_blocking(self.sandbox):
-            result = self.sandbox.exec(argv, timeout=timeout or None, max_output=MAX_OUTPUT_BYTES)
+        try:
+            with self._mask.watch_blocking(self.sandbox):
+                result = self.sandbox.exec(
+                    argv, timeout=timeout or None, max_output=MAX_OUTPUT_BYTES
+                )
+        except (InvalidError, UnicodeEncodeError) as error:
+            # The model can mend its command. A failure of the cluster still ends the run.
+            return ExecuteResponse(f"Error executing command: {error}", 1)
         note = f"\nThe command timed out after {timeout} seconds." if result.timed_out else ""
-        output = result.text + result.error_text + note
+        output = translate_newlines(result.text + result.error_text) + note
         return ExecuteResponse(output, result.code, result.truncated)
 
     def upload_files(self, files: list[tuple[str, bytes]]) -> list[FileUploadResponse]:

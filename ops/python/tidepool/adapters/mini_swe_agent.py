@@ -16,7 +16,7 @@ from pydantic import BaseModel
 from .. import Client, InvalidError, MaskedError, Sandbox
 from ..blocking import is_loop_thread
 from ..forks import make_name
-from . import MAX_OUTPUT_BYTES, TTL_S, describe_incidents, merge_output
+from . import MAX_OUTPUT_BYTES, TTL_S, describe_incidents, outlive_time_limit, translate_newlines
 from .masks import MaskKeeper
 from .turns import Durability, ModelServers, select_turn_options
 
@@ -62,7 +62,7 @@ class TidepoolEnvironment:
     def execute(
         self, action: dict[str, Any], cwd: str = "", *, timeout: int | None = None
     ) -> dict[str, Any]:
-        argv = merge_output([*self.config.interpreter, action.get("command", "")])
+        argv = outlive_time_limit(self.config.interpreter, action.get("command", ""))
         timeout = timeout or self.config.timeout
         try:
             with self._mask.watch_blocking(self.sandbox):
@@ -77,11 +77,12 @@ class TidepoolEnvironment:
         if result.timed_out:
             reason = f"The command timed out after {timeout} seconds."
             return {"output": result.text, "returncode": -1, "exception_info": reason}
-        first_line, _, submission = result.text.lstrip().partition("\n")
+        output = translate_newlines(result.text)
+        first_line, _, submission = output.lstrip().partition("\n")
         if result.code == 0 and first_line.strip() == SUBMIT_LINE:
             extra = {"exit_status": "Submitted", "submission": submission}
             raise Submitted({"role": "exit", "content": submission, "extra": extra})
-        return {"output": result.text, "returncode": result.code, "exception_info": ""}
+        return {"output": output, "returncode": result.code, "exception_info": ""}
 
     def get_template_vars(self, **variables: Any) -> dict[str, Any]:
         return self.config.model_dump() | self._uname | variables

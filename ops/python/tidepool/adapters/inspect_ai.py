@@ -29,7 +29,7 @@ from .. import AsyncClient, AsyncSandbox, InvalidError, MaskedError, Unavailable
 from ..forks import make_name
 from ..incidents import parse_incidents
 from ..records import Json
-from . import TTL_S, adopt_sandbox, describe_incidents
+from . import CANNOT_START, TTL_S, adopt_sandbox, describe_incidents
 from .compose import (
     Service,
     convert_project,
@@ -260,6 +260,9 @@ class TidepoolEnvironment(SandboxEnvironment):
         timeout_retry: bool = True,
         concurrency: bool = True,
     ) -> ExecResult[str]:
+        if any("\0" in word for word in cmd):
+            # inspect_ai knows this error by its text, and tells the model.
+            raise ValueError("embedded null byte")
         limit = Limits.MAX_EXEC_OUTPUT_SIZE
         try:
             async with self._watch():
@@ -274,7 +277,7 @@ class TidepoolEnvironment(SandboxEnvironment):
                     service=self.service,
                 )
         except InvalidError as error:
-            return ExecResult(False, 126, "", str(error))
+            return ExecResult(False, CANNOT_START, "", str(error))
         if result.timed_out:
             message = f"the command timed out after {timeout} seconds"
             raise SandboxTimeoutError(message, result.text + result.error_text, reason="command")
@@ -285,19 +288,32 @@ class TidepoolEnvironment(SandboxEnvironment):
     async def write_file(
         self, file: str, contents: str | bytes, *, user: str | None = None
     ) -> None:
-        async with self._watch():
-            await self.sandbox.files.in_service(self.service).as_user(user).write(file, contents)
+        files = self.sandbox.files.in_service(self.service).as_user(user)
+        with name_file_in_errors(file):
+            async with self._watch():
+                await files.write(file, contents)
 
     async def read_file(self, file: str, text: bool = True, *, user: str | None = None) -> Any:
         files = self.sandbox.files.in_service(self.service).as_user(user)
         try:
-            async with self._watch():
-                content = await files.read(file, max_bytes=Limits.MAX_READ_FILE_SIZE)
+            with name_file_in_errors(file):
+                async with self._watch():
+                    content = await files.read(file, max_bytes=Limits.MAX_READ_FILE_SIZE)
         except OSError as error:
             if error.errno == errno.EFBIG:
                 raise OutputLimitExceededError(Limits.MAX_READ_FILE_SIZE_STR, None) from None
             raise
         return content.decode() if text else content
+
+
+@contextmanager
+def name_file_in_errors(file: str) -> Iterator[None]:
+    """inspect_ai words an error for the model from these fields, which its Docker sandbox sets."""
+    try:
+        yield
+    except (FileNotFoundError, IsADirectoryError, PermissionError) as error:
+        code = error.errno or 0
+        raise OSError(code, f"{os.strerror(code)}.", file) from error
 
 
 @contextmanager

@@ -223,6 +223,8 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
     if version >= Version::V0_8 && !script.setup.is_mixed {
         let random = &mut Random::new(seed.rotate_left(24) ^ 116);
         insert_operation(&mut script.steps, Operation::ExpireByRule, 10, random);
+        let random = &mut Random::new(seed.rotate_left(24) ^ 122);
+        insert_operation(&mut script.steps, Operation::FollowIntoFork, 8, random);
     }
     let setup = &mut script.setup;
     if version >= Version::V0_6 && setup.store_nodes == 0 && seed % 3 == 1 {

@@ -130,6 +130,8 @@ pub(crate) enum Operation {
     RestartTrainer,
     /// Kills a new sandbox while its agent asks a model, and checks that no answer is used twice.
     CrashCalls,
+    /// Forks a new sandbox while its command runs or after its end, and follows that command there.
+    FollowIntoFork,
     /// Asks for ready instances of a checkpoint, which wait through the next steps.
     KeepReady,
     /// Forks a checkpoint and rolls back to it several times, if possible with ready instances.

@@ -5,6 +5,7 @@ pub(crate) mod audit;
 mod e2b;
 mod egress;
 mod expiry;
+mod following;
 mod groups;
 mod history;
 pub(crate) mod hosts;
@@ -64,6 +65,7 @@ pub(crate) fn take_step(world: &mut World, step: Step) -> Checked<bool> {
             | Operation::Overfill
             | Operation::RestartTrainer
             | Operation::CrashCalls
+            | Operation::FollowIntoFork
     );
     // Without any space on its host, a sandbox's write may fail halfway.
     let needs_space = step.operation != Operation::Turn(Action::Read);
@@ -186,6 +188,7 @@ fn dispatch(
         Operation::RunDetached => life::run_detached(world),
         Operation::RestartTrainer => trainers::restart_trainer(world),
         Operation::CrashCalls => model_calls::crash_calls(world),
+        Operation::FollowIntoFork => following::follow_into_fork(world),
         Operation::CreateSeries => life::create_series(world),
         Operation::KeepReady => lend(world, place, ready::keep_ready),
         Operation::ReturnInSeries => lend(world, place, ready::return_in_series),

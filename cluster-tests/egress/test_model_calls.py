@@ -76,8 +76,7 @@ def crash(host):
 
 
 def list_mask(result):
-    """A busy machine causes freezes by itself."""
-    return [incident.kind for incident in result.mask if incident.kind != "host_freeze"]
+    return [incident.kind for incident in result.mask]
 
 
 @pytest.mark.parametrize(
@@ -159,6 +158,24 @@ def test_follower_ends_the_turn_of_a_command_with_secrets_for_its_first_request(
         fork.files.write("/go", "", key="go")
         assert fork.follow("job").code == 0
         assert fork.exec(script, key="job", env={"A": "b"}).replayed
+
+
+def test_no_periodic_checkpoint_saves_a_client_with_the_head_of_its_answer(host, create, model):
+    box = create(SERVER)
+    lines = """
+body = json.dumps({"model": "m", "messages": ["hi"], "stream": True}).encode()
+with urllib.request.urlopen(f"{sys.argv[1]}/llm/v1/chat/completions", body) as response:
+    print("head", flush=True)
+    print(response.read().split()[-1].decode())"""
+    command = box.start(build_agent(lines), checkpoint_every=0.2)
+    assert next(event for event in command.stream() if isinstance(event, tidepool.Output))
+    before = list_turns(host, box, "(interval")
+    clock = create("")
+    clock.start("sleep 999", checkpoint_every=0.2)
+    wait_until("five intervals have passed", lambda: len(list_turns(host, clock, "(interval")) > 4)
+    assert list_turns(host, box, "(interval") == before
+    model.released.set()
+    assert command.wait().text.split() == ["head", "call-1"]
 
 
 @contextmanager

@@ -46,6 +46,7 @@ class Host:
         argv = [f"{self.binaries}/tidepool-host", f"--state-dir={self.state}", *self._options]
         argv += [f"--socket={self.socket}", f"--host-name={self.name}"]
         env = os.environ | {"TIDEPOOL_REGISTRIES": "none", "TIDEPOOL_MASK_CPU_WAIT": "100"}
+        env["TIDEPOOL_MASK_LOST_TIME"] = "0s"
         if self._may_pull:
             del env["TIDEPOOL_REGISTRIES"]
         self.daemon = launcher.Daemon(argv, self.directory / "log", env)

@@ -37,8 +37,9 @@ class Run:
         self._leftovers = read_output("ops/lib/leftovers")
         self._is_built = False
         os.environ["TIDEPOOL_TEST_SCRATCH_DIR"] = str(scratch)
-        # Other tests keep each sandbox from its CPUs.
+        # Other tests keep each sandbox from its CPUs, and delay it.
         os.environ["TIDEPOOL_MASK_CPU_WAIT"] = "100"
+        os.environ["TIDEPOOL_MASK_LOST_TIME"] = "0s"
         os.environ["TIDEPOOL_TEST_CPU_TIMES"] = str(self._cpu_times)
 
     def prepare(self, plan: Plan) -> Plan | None:

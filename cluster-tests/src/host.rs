@@ -314,8 +314,9 @@ impl TestHost {
             .stderr(log);
         // No test reaches a registry, unless it names its own.
         command.env("TIDEPOOL_REGISTRIES", "none");
-        // Other tests keep each sandbox from its CPUs. An option overrides this variable.
+        // Other tests keep each sandbox from its CPUs, and delay it. Options override these.
         command.env("TIDEPOOL_MASK_CPU_WAIT", "100");
+        command.env("TIDEPOOL_MASK_LOST_TIME", "0s");
         command.args(&self.options).envs(self.env.clone());
         if let Some(criu) = &self.criu {
             command.arg("--criu").arg(criu);

@@ -15,6 +15,7 @@ use tidepool_proto::turn::ExitStatus;
 
 use crate::failover::send_signal;
 use crate::groups::{create_group, run_in};
+use crate::masks::mask_delays;
 
 /// Leaves a debugger attached, so that no checkpoint can hold the processes.
 pub(crate) const TRACE: &str = r#"python3 -c 'import ctypes, os, time
@@ -42,10 +43,10 @@ pub(crate) fn list_incidents(result: &Value) -> Vec<String> {
     names
 }
 
-/// Leaves out freezes, which a busy machine causes by itself.
+/// Leaves out the freezes that mask nothing, which a busy machine causes by itself.
 pub(crate) fn list_told(host: &TestHost, sandbox: &str) -> Vec<String> {
     let mut told = list_incidents(&host.exec(sandbox, "true")["turn"]);
-    told.retain(|kind| !kind.starts_with("host_freeze"));
+    told.retain(|kind| kind != "host_freeze");
     told
 }
 
@@ -249,7 +250,7 @@ pub(crate) fn find_freezer(host: &TestHost, id: &str) -> std::path::PathBuf {
 
 #[test]
 fn freeze_by_the_host_is_told_and_only_a_pause_counts_against_the_time_limit() {
-    let host = SharedHost::borrow();
+    let host = TestHost::with_options(mask_delays());
     let id = id_of(&host.create("a"));
     host.create("clock");
     let api = host.api();
@@ -304,7 +305,7 @@ fn freeze_by_the_host_is_told_and_only_a_pause_counts_against_the_time_limit() {
 
 #[test]
 fn time_out_behind_a_daemon_that_reads_no_output_is_masked() {
-    let host = TestHost::new();
+    let host = TestHost::with_options(mask_delays());
     let id = id_of(&host.create("a"));
     let script = "touch /began; until [ -e /go ]; do sleep 0.05; done; exec yes";
     let mut command = host.command(["exec", "a", "--timeout=8s", "--", "sh", "-c", script]);

@@ -1,6 +1,10 @@
 //! The events that mask a sandbox whatever its commands do, the mask as a part of its state, and
 //! the differences from Docker that no mask would tell.
 
+mod lost_time;
+mod unsaved;
+
+use std::ffi::OsString;
 use std::io::Write;
 use std::net::TcpListener;
 use std::process::Stdio;
@@ -33,11 +37,9 @@ pub(crate) fn read_mask(host: &TestHost, sandbox: &str) -> Vec<String> {
     mask
 }
 
-/// Leaves out freezes, which a busy machine causes by itself.
-fn read_mask_without_freezes(host: &TestHost, sandbox: &str) -> Vec<String> {
-    let mut mask = read_mask(host, sandbox);
-    mask.retain(|kind| kind != "host_freeze");
-    mask
+/// The rig lets no delay mask, since a busy machine causes delays by itself.
+pub(crate) fn mask_delays() -> Vec<OsString> {
+    vec!["--mask-lost-time=5s".into()]
 }
 
 #[test]
@@ -50,22 +52,22 @@ fn checkpoints_keep_the_mask_forks_and_merges_inherit_it_and_a_rollback_restores
     let told = host.exec("a", "touch /later")["turn"]["turn"].clone();
     host.kill();
     host.start();
-    assert_eq!(read_mask_without_freezes(&host, "a"), loss);
+    assert_eq!(read_mask(&host, "a"), loss);
     let warned = host.cli(["exec", "a", "--", "true"]).stderr;
     assert!(warned.contains("this sandbox is masked"), "{warned}");
 
     run(&host, "fork a f");
     run(&host, "sandbox sleep f");
     assert!(list_kinds(&run(&host, "sandbox show f")).contains(&loss[0].into()));
-    assert_eq!(read_mask_without_freezes(&host, "f"), loss);
+    assert_eq!(read_mask(&host, "f"), loss);
     run(&host, "rollback a --to @1");
     assert_eq!(read_mask(&host, "a"), [""; 0]);
     run(&host, &format!("rollback a --to @{told}"));
-    assert_eq!(read_mask_without_freezes(&host, "a"), loss);
+    assert_eq!(read_mask(&host, "a"), loss);
     run(&host, "rollback a --to @1");
     host.exec("f", "touch /answer");
     run(&host, "checkpoint merge f --into a");
-    assert_eq!(read_mask_without_freezes(&host, "a"), loss);
+    assert_eq!(read_mask(&host, "a"), loss);
 
     run(&host, "sandbox rm --forget f clean");
     let events = run(&host, "events --kind sandbox.removed");
@@ -78,7 +80,7 @@ fn checkpoints_keep_the_mask_forks_and_merges_inherit_it_and_a_rollback_restores
 
 #[test]
 fn long_freeze_between_commands_masks_only_a_sandbox_with_a_process() {
-    let host = SharedHost::borrow();
+    let host = TestHost::with_options(mask_delays());
     let ids = ["server", "empty"].map(|name| id_of(&host.create(name)));
     let journaled = id_of(&run(
         &host,
@@ -129,7 +131,7 @@ fn failed_look_leaves_the_mask_out_of_descriptions_and_events() {
 
 #[test]
 fn removal_during_a_stalled_step_waits_for_its_look() {
-    let host = TestHost::new();
+    let host = TestHost::with_options(mask_delays());
     let id = id_of(&host.create("a"));
     host.create("clock");
     start_counter(&host, "a");
@@ -179,10 +181,10 @@ fn failover_masks_only_if_it_cuts_a_connection_or_changes_needed_start_times() {
         );
     }
     run(host, "fork open asked --host host-1");
-    assert_eq!(read_mask_without_freezes(host, "asked"), [""; 0]);
+    assert_eq!(read_mask(host, "asked"), [""; 0]);
 
     fleet.kill_machine(2);
-    let read = |name| read_mask_without_freezes(fleet.host(0), name);
+    let read = |name| read_mask(fleet.host(0), name);
     assert_eq!(read("open"), ["connection_cut"]);
     assert_eq!(read("closed"), [""; 0]);
     assert_eq!(read("timed"), ["start_times_changed"]);
@@ -196,7 +198,7 @@ fn full_disk_masks_only_below_the_limit_of_the_sandbox() {
     run(&host, "sandbox create squeezed small --disk 400MiB");
     let write = "head -c 150M /dev/zero >/data; code=$?; rm /data; exit $code";
     assert_eq!(exit_code_of(&host.try_exec("own", write)), Some(1));
-    assert_eq!(read_mask_without_freezes(&host, "own"), [""; 0]);
+    assert_eq!(read_mask(&host, "own"), [""; 0]);
 
     let space = rustix::fs::statvfs(host.state()).unwrap();
     let bytes = (space.f_bavail * space.f_frsize - (480 << 20)).to_string();
@@ -209,13 +211,10 @@ fn full_disk_masks_only_below_the_limit_of_the_sandbox() {
         ));
         free.trim().parse::<u64>().unwrap() < 100 << 20
     });
-    assert_eq!(read_mask_without_freezes(&host, "squeezed"), [""; 0]);
+    assert_eq!(read_mask(&host, "squeezed"), [""; 0]);
     assert_eq!(exit_code_of(&host.try_exec("squeezed", write)), Some(1));
     std::fs::remove_file(filler).unwrap();
-    assert_eq!(
-        read_mask_without_freezes(&host, "squeezed"),
-        ["host_shortage"]
-    );
+    assert_eq!(read_mask(&host, "squeezed"), ["host_shortage"]);
 }
 
 /// Defines `refuse`, which demands `ENOSPC` of a call, and `fill`, which takes nearly all free
@@ -256,7 +255,7 @@ os.remove('/data')";
     host.kill_and_restore("a");
     for name in ["a", "fork"] {
         run_with_prelude(&host, name, own_faults);
-        assert_eq!(read_mask_without_freezes(&host, name), [""; 0]);
+        assert_eq!(read_mask(&host, name), [""; 0]);
     }
 
     // Each takes its blocks in another way, and repeats, since the host may hand out more room.
@@ -270,10 +269,10 @@ os.remove('/data')";
         let calls = format!("[{call} for name in os.listdir('/usr/bin')]");
         let program = format!("fill()\nrefuse(lambda: {calls})\nos.remove('/filler')");
         run_with_prelude(&host, "fork", &program);
-        let mask = read_mask_without_freezes(&host, "fork");
+        let mask = read_mask(&host, "fork");
         assert_eq!(mask, ["host_shortage"], "{call}");
         run(&host, "rollback fork --to @1");
-        assert_eq!(read_mask_without_freezes(&host, "fork"), [""; 0]);
+        assert_eq!(read_mask(&host, "fork"), [""; 0]);
     }
 }
 

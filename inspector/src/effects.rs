@@ -136,3 +136,16 @@ pub struct Mark {
     /// Counter of process events.
     pub(crate) events: u64,
 }
+
+impl Mark {
+    /// Returns a number that grows when a file changes for the first time since a reading.
+    #[must_use]
+    pub fn count_file_changes(&self) -> u64 {
+        self.files.0 + self.files.1 + self.files.2
+    }
+
+    #[must_use]
+    pub fn count_process_events(&self) -> u64 {
+        self.events
+    }
+}

@@ -140,6 +140,12 @@ impl Inspector {
         read_tasks(&self.registry, slot)
     }
 
+    /// Reads the counters of a sandbox, without a system call. Takes no effects.
+    #[must_use]
+    pub fn read_mark(&self, slot: SandboxSlot) -> Mark {
+        self.lock().read_mark(slot)
+    }
+
     /// Names the first process of a sandbox. Then not even the first call of [`Self::tasks`] has to
     /// visit all tasks of the host.
     pub fn note_init(&self, slot: SandboxSlot, init: u32) {

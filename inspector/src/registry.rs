@@ -289,6 +289,13 @@ impl Registry {
         found.is_some_and(|(probes, cell)| probes.sandboxes.take_no_space(cell))
     }
 
+    pub(crate) fn read_mark(&self, slot: SandboxSlot) -> Mark {
+        let cell = self.sandboxes.get(&slot.0).and_then(|own| own.cell);
+        let read = |(probes, cell): (&LoadedProbes, _)| probes.sandboxes.read_counters(cell);
+        let counters = self.probes.as_ref().zip(cell).map(read);
+        counters.as_ref().map(Mark::from).unwrap_or_default()
+    }
+
     pub(crate) fn drain_logs(&mut self) {
         if let Some(probes) = &mut self.probes {
             self.logs.drain(probes);
@@ -401,10 +408,8 @@ impl Registry {
         now: TaskTable,
     ) -> Result<Activity, InspectorError> {
         let ran = now.ran_since(tasks);
-        let current = match (&self.probes, self.get(slot)?.cell) {
-            (Some(probes), Some(cell)) => Mark::from(&probes.sandboxes.read_counters(cell)),
-            _ => Mark::default(),
-        };
+        self.check_registered(slot)?;
+        let current = self.read_mark(slot);
         let skipped_hooks = match &self.probes {
             Some(probes) => self.logs.has_new_skipped_hooks(probes)?,
             None => false,

@@ -7,8 +7,6 @@ use std::time::Duration;
 use crate::api::{Incident, IncidentKind};
 use crate::ids::TurnNo;
 
-/// A freeze of this length masks. Ordinary checkpoints are shorter.
-pub const LONG_FREEZE: Duration = Duration::from_secs(5);
 /// A shorter wait for CPUs never masks.
 pub const LONG_CPU_WAIT: Duration = Duration::from_millis(1500);
 
@@ -21,8 +19,19 @@ pub enum Disturbance<'a> {
     /// A failover had to give up the turns after this one.
     OlderCheckpoint(TurnNo),
     MemoryKill,
-    /// One freeze, while a process of the user lived.
-    Freeze(Duration),
+    /// One freeze, while a process of the user lived. `limit` is the host's `mask-lost-time`.
+    Freeze {
+        time: Duration,
+        limit: Duration,
+    },
+    /// A stretch has lost this much more time than its slack makes up for.
+    LostTime(Duration),
+    /// A client has given up a request after waiting this long for a host.
+    AbandonedRequest(Duration),
+    /// The last checkpoint lacks these changes, which a client knows of or counts on.
+    UnsavedChanges {
+        what: &'a str,
+    },
     /// The sum of the freezes during a command. Each of them is also judged alone.
     FreezesOfCommand(Duration),
     /// The disk was full below the sandbox's limit.
@@ -81,7 +90,11 @@ impl Disturbance<'_> {
                 (Kind::ProcessesLost, true, None)
             }
             Self::MemoryKill => (Kind::HostMemoryKill, true, None),
-            Self::Freeze(time) => (Kind::HostFreeze, time >= LONG_FREEZE, Some(time)),
+            Self::Freeze { time, limit } => (Kind::HostFreeze, time >= limit, Some(time)),
+            Self::LostTime(time) | Self::AbandonedRequest(time) => {
+                (Kind::TimeLost, true, Some(time))
+            }
+            Self::UnsavedChanges { .. } => (Kind::ChangesLost, true, None),
             Self::FreezesOfCommand(time) => (Kind::HostFreeze, false, Some(time)),
             Self::FullDisk | Self::NoRoomForImage => (Kind::HostShortage, true, None),
             Self::CpuWait {
@@ -124,7 +137,16 @@ impl Disturbance<'_> {
             Self::MemoryKill => {
                 "the kernel killed a process, because the host ran out of memory".into()
             }
-            Self::Freeze(time) => format!("the host stopped the sandbox for {}", show(time)),
+            Self::Freeze { time, .. } => format!("the host stopped the sandbox for {}", show(time)),
+            Self::LostTime(time) => format!(
+                "the sandbox or its client has lost {} in waits for a host or the store",
+                show(time)
+            ),
+            Self::AbandonedRequest(time) => format!(
+                "a request has ended without a response, after waiting {} for a host",
+                show(time)
+            ),
+            Self::UnsavedChanges { what } => format!("a restore has taken back {what}"),
             Self::FreezesOfCommand(time) => format!(
                 "the host froze the sandbox for {} while the command ran",
                 show(time)
@@ -192,9 +214,10 @@ mod tests {
 
     #[test]
     fn only_one_long_freeze_masks() {
-        let short = LONG_FREEZE - Duration::from_millis(1);
-        assert!(Disturbance::Freeze(LONG_FREEZE).judge().masked);
-        assert!(!Disturbance::Freeze(short).judge().masked);
+        let limit = Duration::from_secs(5);
+        let short = limit - Duration::from_millis(1);
+        let masks = |time| Disturbance::Freeze { time, limit }.judge().masked;
+        assert!(masks(limit) && !masks(short));
         assert!(!Disturbance::FreezesOfCommand(short * 100).judge().masked);
     }
 

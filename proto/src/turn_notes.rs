@@ -28,6 +28,11 @@ pub enum TurnNote {
     Order(String),
     /// The streams have alternated more often than those notes tell.
     OrderCut,
+    /// The sandbox's lost time at the turn's end, and the part that no slack has made up for yet.
+    LostTime {
+        total_ms: u64,
+        debt_ms: u64,
+    },
 }
 
 impl Evidence {

@@ -157,6 +157,33 @@ fn fork_and_rolled_back_sandbox_are_restored_after_the_end_of_their_image() {
 }
 
 #[test]
+fn long_wait_for_an_image_masks_only_the_sandbox_that_reads() {
+    let mut fleet = start_stock_host();
+    let stock = fleet.host_mut(1);
+    stock.stop();
+    stock.add_option("--mask-lost-time", "10s");
+    stock.start();
+    let id = create(stock, "a", "one");
+    create(stock, "other", "one");
+    run(stock, READER);
+    let images = stock.state().join("fs/images");
+    let set_flag = |flag: &str| {
+        let script = "find $0 -xdev -maxdepth 2 -type f -size +1M -exec chattr $1 {} +";
+        run_command("sh", &["-ec", script, images.to_str().unwrap(), flag]);
+    };
+    set_flag("+i");
+    start_reader(stock, &id);
+    let masked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+        let show = || stock.cli(["sandbox", "show", "a"]).json();
+        wait_until("it is masked", || show()["mask"][0]["kind"] == "time_lost");
+    }));
+    set_flag("-i");
+    masked.unwrap();
+    check_reader(stock);
+    assert_eq!(crate::masks::read_mask(stock, "other"), [""; 0]);
+}
+
+#[test]
 fn sandbox_that_is_frozen_within_a_read_goes_on_when_the_store_is_back() {
     let fleet = start_stock_host();
     let (store, stock) = (fleet.host(0).daemon_pid().to_string(), fleet.host(1));

@@ -23,9 +23,11 @@ from .hosts import Hosts
 from .orphans import Orphans
 from .owners import KnownOwners
 from .records import Json, SandboxInfo, parse_record
-from .watchdog import SilentHostError, Watchdog, WatchedBody
+from .watchdog import PROBE_TIME_S, QUIET_TIME_S, SilentHostError, Watchdog, WatchedBody
 
 TRANSIENT_ERRORS = (httpx.TransportError, ssl.SSLError, UnavailableError)
+# A wait for these reasons is no lost time.
+OWN_LIMITS = ("rate_limited", "no_room")
 FIRST_DELAY_S = 0.05
 MAX_DELAY_S = 1.0
 # If no host has ever answered, the address is probably wrong. These tries take a few seconds.
@@ -126,6 +128,9 @@ class Api:
             async with retry, self.open(method, path, **options) as response:
                 return await read_result(response)
 
+    def note_holdup(self, since: float) -> None:
+        """A handle tells its sandbox that no host has answered since this time."""
+
     def skip_endpoint(self, failed: Endpoint, *, is_down: bool = True) -> None:
         self.hosts.skip(failed, is_down=is_down)
 
@@ -154,11 +159,13 @@ class Retry:
     def note_progress(self) -> None:
         """Exempts this try from the time limit: its stream may rightly last for hours."""
         self._is_timed = False
+        self._has_progress = True
 
     async def __aenter__(self) -> None:
         self._endpoint = self._api.endpoints[0]
         self._tried_at = time.monotonic()
         self._is_timed = self._failures > 0
+        self._has_progress = False
 
     async def __aexit__(self, _type: object, error: BaseException | None, _trace: object) -> bool:
         if not isinstance(error, TRANSIENT_ERRORS):
@@ -171,6 +178,9 @@ class Retry:
             return True
         is_down = not isinstance(error, UnavailableError) or error.reason == "host_unavailable"
         self._api.skip_endpoint(self._endpoint, is_down=is_down)
+        is_holdup = bool(self._sandbox_id) and getattr(error, "reason", None) not in OWN_LIMITS
+        if is_holdup:
+            self._api.note_holdup(self._find_start_of_holdup(error))
         if isinstance(error, UnavailableError) and await self._has_sandbox_died(error):
             dead = DeadSandboxError(str(error))
             dead.reason = error.reason
@@ -184,8 +194,20 @@ class Retry:
             if lacks_room:
                 last.reason = "no_room"
             raise last from error
-        await self._pause()
+        paused_at = time.monotonic()
+        try:
+            await self._pause()
+        finally:
+            if is_holdup:
+                self._api.note_holdup(paused_at)
         return True
+
+    def _find_start_of_holdup(self, error: BaseException) -> float:
+        if not self._has_progress:
+            return self._tried_at
+        # The command has run until its host fell silent, or closed the connection.
+        silence = QUIET_TIME_S + PROBE_TIME_S if isinstance(error, SilentHostError) else 0
+        return max(self._tried_at, time.monotonic() - silence)
 
     async def _pause(self) -> None:
         await asyncio.sleep(self._delay_s)

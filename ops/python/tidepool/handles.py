@@ -14,6 +14,7 @@ import httpx
 from .api import Api
 from .changes import REPLAYED_HEADER, Change
 from .errors import ConflictError, MaskedError, TidepoolError
+from .holdups import Holdup
 from .incidents import REPLAY_AFTER_CHANGE, UNKNOWN_MASK, Incident, SeenIncidents, parse_incidents
 from .owners import OWNER_HEADER
 from .records import Json
@@ -35,6 +36,7 @@ class SandboxApi(Api):
         self._labels: Mapping[str, str] = {}
         self.seen = SeenIncidents(sandbox_id)
         self._id = sandbox_id
+        self._holdup = Holdup()
 
     def __reduce__(self) -> tuple[object, ...]:
         return SandboxApi, (self.base, self._id), (self.owner, self.seen)
@@ -58,6 +60,9 @@ class SandboxApi(Api):
                 self.owners.note_refusal(self._id, self.owner, self._labels)
             raise
 
+    def note_holdup(self, since: float) -> None:
+        self._holdup.add(since)
+
     def note_description(self, info: Json) -> None:
         self._labels = info.get("labels", self._labels)
         mask = parse_incidents(info, "mask")
@@ -72,9 +77,10 @@ class SandboxApi(Api):
         if change and not change.key and not change.is_harmless:
             # It may take effect even if it fails.
             self.seen.note_change_without_key()
-        options["headers"] = self.list_headers()
+        options["headers"] = self.list_headers() | self._holdup.list_headers()
         with self._note_refusal():
             async with self.base.open(method, path, change=change, **options) as response:
+                self._holdup.note_delivery(options["headers"])
                 await self._note_response(method, response, change)
                 yield response
 

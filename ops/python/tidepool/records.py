@@ -166,6 +166,8 @@ class SandboxInfo:
     in time. A trainer then drops the episode."""
     owner: str | None = detail(None)
     """It changes with each `take_over`."""
+    lost_ms: int | None = detail(None)
+    """The time for which hosts have kept it from its work, or its requests from their responses."""
 
     @property
     def is_asleep(self) -> bool:

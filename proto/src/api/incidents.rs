@@ -36,6 +36,10 @@ pub enum IncidentKind {
     CallCut,
     /// The host could not connect to a model server, and no later call has been answered.
     ModelUnreachable,
+    /// The host has kept the sandbox from its work, or a request from its response, for too long.
+    TimeLost,
+    /// A failover has taken back changes that a client had seen or waited for.
+    ChangesLost,
     /// A kind that this release does not know.
     #[serde(other)]
     Other,
@@ -58,6 +62,8 @@ impl IncidentKind {
             Self::OutputLost => "output_lost",
             Self::CallCut => "call_cut",
             Self::ModelUnreachable => "model_unreachable",
+            Self::TimeLost => "time_lost",
+            Self::ChangesLost => "changes_lost",
             Self::Other => "other",
         }
     }
@@ -71,7 +77,7 @@ pub struct Incident {
     pub masked: bool,
     /// One sentence for people.
     pub message: String,
-    /// The length of a freeze, of a wait for CPUs, or of a jump of the clocks.
+    /// The length of a freeze, of a wait for CPUs, of lost time, or of a jump of the clocks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub duration_ms: Option<u64>,
 }
@@ -187,7 +193,14 @@ mod tests {
         let of_memory = [ProcessesLost, HostMemoryKill, HostFreeze, HostShortage];
         let of_restores = [Failover, ClockJump, ConnectionCut, StartTimesChanged];
         let of_commands = [SecondRun, Replay, OutputLost, CallCut, ModelUnreachable];
-        for kind in [&of_memory[..], &of_restores, &of_commands].concat() {
+        for kind in [
+            &of_memory[..],
+            &of_restores,
+            &of_commands,
+            &[TimeLost, ChangesLost],
+        ]
+        .concat()
+        {
             let incident = Incident::new(kind, true, &"é".repeat(1000));
             assert_eq!(serde_json::json!(incident)["kind"], incident.kind.name());
             assert!(incident.message.chars().count() <= MAX_MESSAGE + 1);

@@ -324,6 +324,11 @@ pub struct SandboxInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<super::Incident>>)]
     pub mask: Option<super::Incidents>,
+    /// The time for which hosts have kept it from its work, or its requests from their responses,
+    /// since its creation or its last rollback. It is absent if the sandbox does not run, and from
+    /// hosts before 0.8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_ms: Option<u64>,
     /// The name of the client that has taken it over last.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,

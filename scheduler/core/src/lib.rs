@@ -41,6 +41,7 @@
 
 pub mod agents;
 pub mod awaited_calls;
+pub mod background_work;
 pub mod capture_policy;
 pub mod cgroup_mounts;
 pub mod changes;
@@ -54,6 +55,7 @@ pub mod ignore;
 pub mod incident_book;
 pub mod journal;
 pub mod life_cycle;
+pub mod lost_time;
 pub mod merge;
 pub mod mountinfo;
 mod overlay;

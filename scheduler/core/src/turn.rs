@@ -298,6 +298,10 @@ impl TurnMachine {
         }
     }
 
+    pub fn is_capturing(&self) -> bool {
+        matches!(self.find_active(), Some((_, Phase::Capturing)))
+    }
+
     /// Returns whether the capture that an answer waits for is over.
     pub fn is_captured(&self, id: AnswerId) -> bool {
         let phase = self.find_phase(self.answers.get(&id).and_then(|a| a.boundary));

@@ -1,5 +1,6 @@
 //! Tests of the scheduler's pure parts.
 
+mod background_work;
 mod capture_policy;
 mod cgroup_mounts;
 mod chunking;
@@ -9,6 +10,7 @@ mod engine;
 mod expiry;
 mod incident_book;
 mod incident_model;
+mod lost_time;
 mod mountinfo;
 mod pages;
 mod rechunking;

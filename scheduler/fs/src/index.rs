@@ -145,6 +145,19 @@ impl TreeIndex {
         }
     }
 
+    /// Returns whether the index has an entry at a path, or a non-directory on the way there.
+    pub fn may_have_path<'a>(&self, names: impl IntoIterator<Item = &'a [u8]>) -> bool {
+        let mut dir = self.root;
+        for name in names {
+            match self.dirs.get(&dir).and_then(|own| own.children.get(name)) {
+                Some(Child::Dir(child)) => dir = *child,
+                Some(Child::Leaf(_)) => return true,
+                None => return false,
+            }
+        }
+        true
+    }
+
     /// Returns an empty index whose new directories get none of the ids of this one.
     pub(crate) fn begin_successor(&self) -> Self {
         Self {

@@ -40,6 +40,8 @@ pub const TOKEN_ID: HeaderName = HeaderName::from_static("tidepool-token-id");
 pub const OWNER: HeaderName = HeaderName::from_static("tidepool-owner");
 /// In the response to such a client, it says that the sandbox is masked.
 pub const MASKED: HeaderName = HeaderName::from_static("tidepool-masked");
+/// The milliseconds for which a request has waited for a host that could answer it.
+pub const WAITED: HeaderName = HeaderName::from_static("tidepool-waited");
 /// In a response, it says whether an earlier request with the same key has made the change.
 pub const REPLAYED: HeaderName = HeaderName::from_static("tidepool-replayed");
 /// A host that does not answer within this time is skipped.

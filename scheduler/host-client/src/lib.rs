@@ -36,7 +36,9 @@ mod response;
 mod retry;
 
 pub use call::Call;
-pub use client::{ACTOR, FORWARDED, HostClient, MASKED, OWNER, REPLAYED, TEAM, TOKEN, TOKEN_ID};
+pub use client::{
+    ACTOR, FORWARDED, HostClient, MASKED, OWNER, REPLAYED, TEAM, TOKEN, TOKEN_ID, WAITED,
+};
 pub use connection::{Connection, Tunnel};
 pub use endpoint::{Certificate, Detour, Endpoint};
 pub use error::ClientError;

@@ -361,7 +361,7 @@ pub struct Config {
     pub sleep_after: humantime::Duration,
 
     /// Checkpoints a sandbox whose background processes have run, once the sandbox has had no
-    /// command and no turn for this long; 0s means never.
+    /// command and no turn for this long. Work that ends is saved sooner. 0s means never.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_shown_time)]
     pub checkpoint_idle_after: humantime::Duration,
 
@@ -375,6 +375,18 @@ pub struct Config {
         value_parser = clap::value_parser!(u8).range(1..=100)
     )]
     pub mask_cpu_wait: u8,
+
+    /// Masks a sandbox after one freeze of this length, or once it has lost this much time within
+    /// a short stretch; 0s means never. Time limits need 2.5 times their usual duration, and 2 s
+    /// more than this time.
+    #[arg(
+        long,
+        env = "TIDEPOOL_MASK_LOST_TIME",
+        value_name = "TIME",
+        default_value = "5s",
+        value_parser = parse_shown_time
+    )]
+    pub mask_lost_time: humantime::Duration,
 
     #[command(flatten)]
     pub upkeep: UpkeepOptions,
@@ -459,6 +471,12 @@ fn parse_feature(name: &str) -> Result<String, String> {
 }
 
 impl Config {
+    /// Returns the lost time that masks.
+    pub(crate) fn limit_lost_time(&self) -> std::time::Duration {
+        let limit = Some(*self.mask_lost_time).filter(|limit| !limit.is_zero());
+        limit.unwrap_or(std::time::Duration::MAX)
+    }
+
     /// Lists the features of this host: those of its release, and those of its operator.
     pub(crate) fn list_features(&self) -> Vec<String> {
         let built_in = needs::BUILT_IN.iter().map(|name| (*name).to_owned());

@@ -27,6 +27,7 @@ use crate::state::state_dir::StateDir;
 use crate::store::store_clock::StoreClock;
 use crate::store::transfer::Store;
 use crate::teams::Teams;
+use tidepool_scheduler_core::lost_time::Span;
 
 const LEASE_POLL: Duration = Duration::from_millis(10);
 
@@ -61,6 +62,12 @@ pub struct HostContext {
     pub(crate) images: Arc<Images>,
     /// None if this host is alone.
     pub(crate) lease: Option<Arc<HostLease>>,
+    /// The last time in which this daemon had no lease.
+    pub(crate) last_lapse: parking_lot::Mutex<Option<Span>>,
+    /// The last sign of life of the earlier daemon.
+    pub(crate) predecessor_ended_ms: Option<u64>,
+    /// The sandboxes for which `cluster/held_requests.rs` has a mask on its way.
+    pub(crate) pending_masks: parking_lot::Mutex<std::collections::HashSet<SandboxId>>,
 }
 
 impl HostContext {

@@ -4,12 +4,15 @@
 //! The queues of `scheduler/core` choose the next checkpoint. A `Clean` turn enters no stage.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
 use tidepool_scheduler_core::engine::{StageQueue, Ticket, Urgency};
+use tidepool_scheduler_core::lost_time::Span;
 use tokio::sync::{oneshot, watch};
 
+use crate::clock::now_ms;
 use crate::metrics::METRICS;
 
 /// The steps of a checkpoint that compete for the host.
@@ -61,16 +64,27 @@ impl Stage {
 
 /// The urgency of one checkpoint in all stages. Its clones change together.
 #[derive(Debug, Clone)]
-pub(crate) struct Priority(watch::Sender<Urgency>);
+pub(crate) struct Priority {
+    urgency: watch::Sender<Urgency>,
+    /// The times in which it has waited behind the captures of others.
+    queued: Arc<Mutex<Vec<Span>>>,
+}
 
 impl Priority {
     pub(crate) fn new(urgency: Urgency) -> Self {
-        Self(watch::Sender::new(urgency))
+        Self {
+            urgency: watch::Sender::new(urgency),
+            queued: Arc::default(),
+        }
+    }
+
+    pub(crate) fn take_queued_times(&self) -> Vec<Span> {
+        std::mem::take(&mut self.queued.lock())
     }
 
     /// Notes that an answer waits for the checkpoint now.
     pub(crate) fn set_waiting(&self) {
-        self.0.send_replace(Urgency::Waiting);
+        self.urgency.send_replace(Urgency::Waiting);
     }
 }
 
@@ -119,7 +133,7 @@ impl Engine {
     /// Waits for a slot of a stage.
     pub(crate) async fn enter_stage(&self, stage: Stage, priority: &Priority) -> Slot<'_> {
         let state = &self.stages[stage as usize];
-        let mut urgency = priority.0.subscribe();
+        let mut urgency = priority.urgency.subscribe();
         let (admit, mut admitted) = oneshot::channel();
         let ticket = {
             let mut state = state.lock();
@@ -142,6 +156,10 @@ impl Engine {
             }
         }
         METRICS.count_stage(stage.name(), "queued", slot.since.elapsed());
+        // In the other stages, a large checkpoint also waits behind its own parts.
+        if matches!(stage, Stage::Capture | Stage::LargeCapture) {
+            (priority.queued.lock()).push(Span::ending_at(now_ms(), slot.since.elapsed()));
+        }
         slot.since = Instant::now();
         slot
     }

@@ -108,7 +108,9 @@ pub use page_server::process::{ARGUMENT as PAGE_SERVER_ARGUMENT, run as run_page
 pub use page_server::slots::{SPENT_PACK, SlotChannel, SlotMemory, SlotRequest};
 pub use processes::{HeldFile, Hold, Process, open_files, read_age, read_process};
 pub use resources::Resources;
+pub use resources::blocked_threads::Blocker;
 pub use resources::cgroup::Usage;
+pub use resources::cpu_waits::CpuWait;
 pub use resources::helper_cgroup::join_helper_cgroup;
 pub use resources::processors::ProcessorShares;
 pub use root::device_number::update_library;

@@ -208,6 +208,12 @@ impl Leases {
         silent
     }
 
+    /// Returns the time since a host's last renewal, as far as this leader knows it.
+    pub fn measure_silence(&self, host: &Host, now: Duration) -> Duration {
+        let renewed = read_id(&host.id).and_then(|id| self.renewed.get(&id));
+        renewed.map_or(LEASE, |(_, at)| now.saturating_sub(*at).max(LEASE))
+    }
+
     /// Returns whether a host has renewed its lease lately. During the grace of a cold start, the
     /// time of a host that has not renewed yet lies in the future.
     pub fn is_heard(&self, host: HostId, now: Duration) -> bool {

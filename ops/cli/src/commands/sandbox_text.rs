@@ -118,6 +118,9 @@ pub(crate) fn describe(s: &SandboxInfo) -> String {
     for incident in s.mask.iter().flat_map(|mask| mask.iter()) {
         rows.push(("masked", human::escape(&incident.message)));
     }
+    if let Some(ms) = s.lost_ms.filter(|ms| *ms >= 1000) {
+        rows.push(("time lost", format!("{:.1} s", ms as f64 / 1000.0)));
+    }
     if s.memory_limit_raised {
         let text = "raised until its restored processes fit";
         rows.push(("memory limit", text.to_owned()));

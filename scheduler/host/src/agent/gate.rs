@@ -20,7 +20,7 @@ use crate::agent::turn::AgentTurn;
 use crate::error::HostError;
 use crate::metrics::AnswerOutcome;
 use crate::sandbox::call_watch::{Outcome, WatchedCall};
-use crate::sandbox::order::{ANSWER_TIME, PendingAnswer};
+use crate::sandbox::order::{ANSWER_TIME, PassedHead, PendingAnswer};
 use crate::sandbox::sleep::Work;
 use crate::store::journal::Claim;
 
@@ -29,6 +29,7 @@ pub(crate) struct Gate {
     /// It ends before `pending`, which keeps captures waiting. `None` for an agent outside.
     pub(super) call: Option<WatchedCall>,
     pub(super) pending: PendingAnswer,
+    pub(super) head: Option<PassedHead>,
     pub(super) entry: JournalEntry,
     pub(super) checkpoints: Arc<RequestCheckpoints>,
     pub(super) latencies: Arc<Mutex<ModelLatencies>>,
@@ -119,11 +120,16 @@ impl AnswerGate for Gate {
     async fn wait_for_capture(&mut self) {
         self.checkpoints.set_waiting();
         self.pending.wait_for_capture().await;
+        if self.peer.is_some() {
+            self.head = Some(self.entry.turn.instance.sandbox.order().pass_head().await);
+        }
     }
 
     async fn wait_to_pass(&mut self) {
         self.entry.turn.priority.set_waiting();
         self.checkpoints.set_waiting();
+        let instance = &self.entry.turn.instance;
+        let _wait = instance.sandbox.begin_client_wait(&instance.host);
         self.pending.begin_passing().await;
     }
 
@@ -142,7 +148,9 @@ impl AnswerGate for Gate {
         let (gone, on_end) = (self.gone.token().clone(), move || order.end_journaling(id));
         self.entry
             .begin_journaling(answer, complete_at, gone, on_end);
+        let wait = (turn.instance.sandbox).begin_client_wait(&turn.instance.host);
         let is_in_time = self.pending.wait_to_act().await;
+        drop(wait);
         let outcome = self.judge_release(is_in_time)?;
         let metrics = turn.instance.sandbox.metrics();
         if is_replay {
@@ -184,7 +192,13 @@ impl AnswerGate for Gate {
 
     async fn abandon(self, answer: impl Future<Output = Option<(Answer, Instant)>> + Send) {
         let (mut entry, gone) = (self.entry, self.gone.token().clone());
-        drop((self.call, self.pending, self.gone, self._under_way));
+        drop((
+            self.call,
+            self.pending,
+            self.head,
+            self.gone,
+            self._under_way,
+        ));
         if entry.replayed.is_none() && entry.journaling.is_none() {
             let Some((answer, complete_at)) = answer.await else {
                 return;

@@ -76,6 +76,7 @@ impl TurnKeeper for Keeper {
             call,
             _under_way: under_way,
             pending,
+            head: None,
             entry: JournalEntry::new(turn, claim),
             checkpoints: self.checkpoints.clone(),
             latencies: self.latencies.clone(),

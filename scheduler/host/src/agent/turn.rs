@@ -13,6 +13,7 @@ use crate::agent::instance::AgentInstance;
 use crate::engine::Priority;
 use crate::error::{HostError, Result};
 use crate::key::generate_key;
+use crate::sandbox::lost_time::estimate_saving;
 use crate::store::journal::{Claim, store_answer};
 use crate::turn::commit::commit_turn;
 use crate::turn::record::build_host_record;
@@ -94,8 +95,11 @@ impl AgentTurn {
     ) -> Result<Claim> {
         let (host, sandbox) = (&self.instance.host, &self.instance.sandbox);
         let upload = sandbox.turns(host).begin_upload(&self.priority);
+        let mut wait = sandbox.begin_store_wait();
+        wait.allow(estimate_saving(answer.body.len() as u64, 0));
         let (answer, uploaded) =
             store_answer(&host.store, upload, self.request.meaning, answer).await?;
+        drop(wait);
         let mut state = self.instance.lock_state().await?;
         sandbox.turns(host).refresh(&mut state).await?;
         if state.unsaved == Some(state.turn) {
@@ -116,7 +120,7 @@ impl AgentTurn {
         record.stats.sent_bytes = uploaded.sent.bytes;
         let divergence = state.untold_divergence.as_deref();
         record.evidence.not_covered = Vec::from_iter(divergence.map(Evidence::describe_divergence));
-        state.add_page(&mut record, None);
+        sandbox.add_page(&state, &mut record, None);
         record.conversation = Conversation {
             unseen_from: Some(self.instance.journal.mark_unseen(turn)),
             answer: Some(answer.clone()),
@@ -133,6 +137,7 @@ impl AgentTurn {
             round: uploaded.sent.round,
             base: Some(checkpoint),
         };
+        let _wait = sandbox.begin_store_wait();
         let committed = commit_turn(host, &sandbox.record, commit, &uploaded.names).await;
         // The store may have a failed commit all the same. `stale` makes the next turn ask.
         committed.inspect_err(|_| state.stale = true)?;

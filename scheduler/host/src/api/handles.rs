@@ -15,6 +15,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::actor::Actor;
+use crate::cluster::held_requests::read_waited;
 use crate::error::Result;
 use crate::host::Host;
 use crate::host::sandbox_ref::SandboxRef;
@@ -42,7 +43,7 @@ pub(super) async fn serve_handle(
     next: Next,
 ) -> Result<Response> {
     let Some(owner) = read_owner(request.headers()) else {
-        return Ok(next.run(request).await);
+        return Ok(count_wait(&host, &which, request, next).await);
     };
     let sandbox = host.sandboxes.resolve(&which).await?;
     owners::check_owner(&host, &sandbox, &owner).await?;
@@ -51,9 +52,8 @@ pub(super) async fn serve_handle(
         sandbox.wait_for_repeated_calls().await;
     }
     // A description takes its own look.
-    let below = request.uri().path().strip_prefix("/v1/sandboxes/");
-    let is_description = below.is_some_and(|rest| !rest.contains('/'));
-    let mut response = next.run(request).await;
+    let is_description = names_only_sandbox(&request);
+    let mut response = count_wait(&host, &which, request, next).await;
     let said = if is_read && !is_description && sandbox.instance().is_some() {
         // A reward may be read from a file long after the last turn, and may wait for a thaw.
         match masks::look_at_mask(&host, &sandbox, masks::HANDLE_WAIT).await {
@@ -67,6 +67,22 @@ pub(super) async fn serve_handle(
         (response.headers_mut()).insert(MASKED, HeaderValue::from_static(said));
     }
     Ok(response)
+}
+
+fn names_only_sandbox(request: &Request) -> bool {
+    let below = request.uri().path().strip_prefix("/v1/sandboxes/");
+    below.is_some_and(|rest| !rest.contains('/'))
+}
+
+/// Runs a request, and tells its sandbox that a client has waited for that time.
+async fn count_wait(host: &Host, which: &SandboxRef, request: Request, next: Next) -> Response {
+    let Ok(sandbox) = host.sandboxes.guess(which) else {
+        return next.run(request).await;
+    };
+    sandbox.note_loss(host, read_waited(request.headers()));
+    // A client that watches a sandbox does not wait for its work.
+    let _wait = (!names_only_sandbox(&request)).then(|| sandbox.begin_client_wait(host));
+    next.run(request).await
 }
 
 /// Takes a sandbox over from earlier clients.

@@ -203,7 +203,7 @@ async fn open_port(
     name: SandboxRef,
     Path((_, port)): Path<(String, u16)>,
     Query(ServiceQuery { service }): Query<ServiceQuery>,
-    request: Request,
+    mut request: Request,
 ) -> Result<Response> {
     if !request.headers().contains_key(header::UPGRADE) {
         return Err(HostError::invalid(
@@ -233,6 +233,8 @@ async fn open_port(
             return Err(HostError::not_found(chain(&e)).with_source(e));
         }
     };
+    let tunnel = sandbox.note_tunnel(&host).await;
+    request.extensions_mut().insert(tunnel);
     Ok(upgrade_to_tunnel(request, server))
 }
 

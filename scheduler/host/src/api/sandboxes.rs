@@ -31,6 +31,7 @@ use super::responses::{
 };
 use super::strict::Checked;
 use crate::cluster::exec::{ExecRelay, KEEP_ALIVE};
+use crate::cluster::held_requests::{HeldRequest, read_waited};
 use crate::cluster::kept_calls::{offer_to_last_host, weigh_offer};
 use crate::cluster::prefetch;
 use crate::cluster::search::{ask_chosen, find_other_host, find_working_host};
@@ -364,14 +365,16 @@ async fn run_exec(
         if let Some(owner) = read_owner(&headers) {
             check_owner(&host, &sandbox, &owner).await?;
         }
+        sandbox.note_loss(&host, read_waited(&headers));
         tasks::spawn(exec::run_exec(host.clone(), sandbox.clone(), request, tx));
         if let Some(membership) = host.membership.clone() {
             let runs_here = move || membership.has_lease() && sandbox.state() != SandboxState::Dead;
             return Ok(stream_with_keep_alives(rx, KEEP_ALIVE, runs_here));
         }
     } else {
+        let held = HeldRequest::begin(&host, &name, &headers);
         let relay = ExecRelay::new(host, name, request, tx);
-        tasks::spawn(relay.for_owner(read_owner(&headers)).run());
+        tasks::spawn(relay.for_client(read_owner(&headers), held).run());
     }
     Ok(stream_events(rx))
 }

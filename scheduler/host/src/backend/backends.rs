@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidepool_proto::api::{HostStatus, Incident, Isolation, ShortcutStatus};
-use tidepool_runtime::{ProcessorShares, Resources, SandboxName, SandboxSpec};
+use tidepool_proto::api::{HostStatus, Isolation, ShortcutStatus};
+use tidepool_runtime::{CpuWait, ProcessorShares, Resources, SandboxName, SandboxSpec};
 
 use crate::backend::{Backend, EndCauses};
 use crate::error::{HostError, Result};
@@ -146,11 +146,11 @@ impl Backends {
         }
     }
 
-    /// Shares the CPUs among all instances from now on, and reports the waits that mask.
+    /// Shares the CPUs among all instances from now on, and reports their waits.
     pub(crate) fn start_sharing_cpus(
         &self,
         max_wait_percent: u8,
-        report: impl Fn(SandboxName, Incident) + Send + 'static,
+        report: impl Fn(SandboxName, CpuWait) + Send + 'static,
     ) {
         // An update blocks, so it has a thread. Threads outlive the tasks, so this one ends itself.
         let owner = Arc::downgrade(&self.resources);
@@ -160,8 +160,8 @@ impl Backends {
                 if let Err(e) = shares.update() {
                     tracing::debug!(error = %e, "cannot share the processors");
                 }
-                for (name, incident) in shares.take_incidents() {
-                    report(name, incident);
+                for (name, wait) in shares.take_waits() {
+                    report(name, wait);
                 }
                 std::thread::sleep(SHARE_INTERVAL);
             }

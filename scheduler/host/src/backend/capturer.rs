@@ -9,6 +9,7 @@ use tidepool_fs::{IgnorableChanges, TreeIndex};
 use tidepool_proto::api::PathChange;
 use tidepool_proto::manifest::{Manifest, ProcessImage};
 use tidepool_proto::{CheckpointId, ChunkName, TreeId};
+use tidepool_scheduler_core::background_work::WorkSample;
 use tidepool_scheduler_core::capture_policy::{CapturePlan, ProcessDemand, TurnEffects};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 
@@ -48,8 +49,57 @@ pub(crate) trait Capturer: Send + Sync {
         !matches!(activity, ProcessActivity::Rested)
     }
 
+    /// Reads its processes besides init and the exempt pids inside, if it can do so from outside.
+    async fn sample_work(&self, _is_exempt: &(dyn Fn(u32) -> bool + Sync)) -> Option<WorkSample> {
+        None
+    }
+
+    /// Returns the sample of the last committed capture.
+    fn take_captured_work(&mut self) -> Option<WorkSample> {
+        None
+    }
+
+    /// Returns a number that changes with each new process, each end and each first change of a
+    /// file, if that number costs next to nothing.
+    fn count_events(&self) -> Option<u64> {
+        None
+    }
+
+    /// Looks whether a read has shown a change that the last capture lacks.
+    async fn judge_shown_files(&self, shown: ShownFiles<'_>) -> ShownChange {
+        let may_have_run = shown.has_programs
+            && shown.paths.is_none_or(|paths| !paths.is_empty())
+            && !matches!(
+                self.read_activity(shown.is_tool).await,
+                ProcessActivity::Rested
+            );
+        if may_have_run {
+            ShownChange::Possible
+        } else {
+            ShownChange::None
+        }
+    }
+
     /// Indexes the own files of a frozen instance. The next capture reads all of them.
     async fn read_files(&mut self) -> Result<TreeIndex>;
+}
+
+/// The files that one read has looked at.
+pub(crate) struct ShownFiles<'a> {
+    pub(crate) service: Option<&'a str>,
+    /// Paths from the root, which need not exist. `None` stands for all files.
+    pub(crate) paths: Option<Vec<String>>,
+    /// A file with an earlier time of change is as the last capture has seen it.
+    pub(crate) changed_from_ms: u64,
+    pub(crate) has_programs: bool,
+    pub(crate) is_tool: &'a (dyn Fn(u32) -> bool + Sync),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ShownChange {
+    None,
+    Possible,
+    Certain,
 }
 
 pub(crate) enum ProcessActivity {

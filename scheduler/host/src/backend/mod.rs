@@ -215,6 +215,9 @@ pub(crate) struct Started {
     pub(crate) random_risk: Option<String>,
     /// The restored programs that depend on the start times of processes.
     pub(crate) start_time_users: Option<String>,
+    /// The time from the restored dump until the first of its threads runs by itself; zero if
+    /// that is unknown.
+    pub(crate) next_wake: std::time::Duration,
 }
 
 /// The result of looking for an instance of an earlier daemon.

@@ -9,6 +9,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures::FutureExt;
+use tidepool_basics::tasks;
 use tidepool_proto::api::{Arrival, RestoreInfo, RestoreRequest};
 use tidepool_proto::hosts::{Assignment, MAX_REASON};
 use tidepool_proto::{CheckpointId, ErrorKind, HostId, SandboxId, TurnNo};
@@ -16,11 +18,13 @@ use tidepool_scheduler_core::life_cycle::{LifeEvent, Whereabouts};
 
 use crate::clock::now_ms;
 use crate::cluster::arrival_events::ArrivalEvents;
+use crate::context::HostContext;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::membership::Membership;
 use crate::membership::moves::Wait;
 use crate::operations::fallback::revive_or_keep_files;
+use crate::operations::gaps::find_loss_ms;
 use crate::operations::lifecycle::delete_sandbox;
 use crate::operations::restore::Restore;
 use crate::operations::restore::incidents::Occasion;
@@ -70,7 +74,15 @@ pub(super) async fn start_assigned(
         let _ = host.locator().refresh_stopped(&sandbox).await;
         return Ok(());
     };
+    if sandbox.assignment() != assignment.version {
+        // The restore needs this only at its end.
+        let (context, own): (Arc<HostContext>, _) = ((**host).clone(), assignment.clone());
+        let search = tasks::spawn(async move { find_loss_ms(&context, &own).await });
+        let lost_ms = search.map(|found| found.unwrap_or(0));
+        sandbox.absence.lock().host_lost_ms = Some(lost_ms.boxed().shared());
+    }
     let restored = restore_assigned(host, me, &sandbox, &mut state, assignment).await;
+    sandbox.absence.lock().host_lost_ms = None;
     if restored.is_err() {
         // Requests that wait for the state must go on to the next host, and not find it dead.
         sandbox.note(LifeEvent::Located(Whereabouts::Pending));

@@ -10,12 +10,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tidepool_basics::tasks;
-use tidepool_host_client::{Connection, Events, OWNER, calls};
+use tidepool_host_client::{Connection, Events, OWNER, WAITED, calls};
 use tidepool_proto::api::{ExecEvent, ExecRequest, Incident, Incidents, SandboxState};
 use tidepool_proto::exec_output::OutputRelay;
 use tidepool_proto::{ErrorKind, ErrorReason};
+use tidepool_scheduler_core::lost_time::judge_restarts;
 use tokio::sync::mpsc;
 
+use crate::cluster::held_requests::{
+    HeldRequest, SILENCE, mask_sandbox, mask_when_running, wait_for_departure,
+};
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::locator::{Location, RemoteSandbox, blames_request};
@@ -23,7 +27,6 @@ use crate::host::sandbox_ref::SandboxRef;
 use crate::membership::Membership;
 use crate::membership::kept::Kept;
 use crate::operations::exec::run_exec;
-use crate::operations::masks::add_to_mask;
 use crate::operations::owners::check_owner;
 use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::Sandbox;
@@ -33,9 +36,7 @@ const FAILOVER_TIME: Duration = Duration::from_secs(5 * 60);
 const RETRY: Duration = Duration::from_millis(20);
 /// The host of a sandbox tells the relay of a silent command this often that it has the sandbox.
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_millis(750);
-/// After so much silence, the store is asked whether the sandbox is still there.
-const SILENCE: Duration = Duration::from_millis(1250);
-/// The same before the first response from a kept location, whose host may be long dead.
+/// The [`SILENCE`] before the first response from a kept location, whose host may be long dead.
 const SILENCE_OF_KEPT: Duration = Duration::from_millis(200);
 
 /// A command on its way to its sandbox.
@@ -48,6 +49,10 @@ pub(crate) struct ExecRelay {
     /// The owner that the client knows.
     owner: Option<String>,
     has_started: bool,
+    /// `None` if no client waits for the command.
+    held: Option<HeldRequest>,
+    /// The first and the last time at which the command has started from its beginning.
+    starts: Option<(Instant, Instant)>,
 }
 
 /// The outcome of one attempt to run the command. Final errors are returned as `Err` instead.
@@ -75,15 +80,55 @@ impl ExecRelay {
             output: OutputRelay::default(),
             owner: None,
             has_started: false,
+            held: None,
+            starts: None,
         }
     }
 
-    pub(crate) fn for_owner(self, owner: Option<String>) -> Self {
-        Self { owner, ..self }
+    pub(crate) fn for_client(self, owner: Option<String>, held: HeldRequest) -> Self {
+        let held = Some(held);
+        Self {
+            owner,
+            held,
+            ..self
+        }
+    }
+
+    fn measure_wait(&self) -> Duration {
+        self.held
+            .as_ref()
+            .map_or(Duration::ZERO, HeldRequest::measure)
+    }
+
+    fn end_wait(&mut self) {
+        self.held.iter_mut().for_each(HeldRequest::end);
+    }
+
+    fn begin_wait(&mut self, since: Instant) {
+        self.held
+            .iter_mut()
+            .for_each(|held| held.begin_again(since));
+    }
+
+    /// Only the relay knows how long the runs have taken that a failover has discarded.
+    fn take_lost_time(&mut self) -> Option<Incident> {
+        let (first, last) = self.starts.take()?;
+        judge_restarts(
+            last - first,
+            last.elapsed(),
+            self.host.config.limit_lost_time(),
+        )
     }
 
     /// Sends events until the command has ended, on whichever host.
     pub(crate) async fn run(mut self) {
+        self.follow_command().await;
+        if let Some(incident) = self.take_lost_time() {
+            mask_when_running(&self.host, &self.sandbox, incident);
+        }
+    }
+
+    async fn follow_command(&mut self) {
         let mut until = Instant::now() + FAILOVER_TIME;
         let last = loop {
             let broken = match self.try_once().await {
@@ -95,6 +140,7 @@ impl ExecRelay {
                 }
                 Err(e) => break e,
             };
+            self.begin_wait(Instant::now());
             if self.tx.is_closed() {
                 return tracing::debug!(error = %broken, "a client left before its command ended");
             }
@@ -168,6 +214,7 @@ impl ExecRelay {
         if let Some(owner) = &self.owner {
             check_owner(&self.host, &sandbox, owner).await?;
         }
+        sandbox.note_loss(&self.host, self.measure_wait());
         let (tx, mut events) = mpsc::channel(QUEUED_EVENTS);
         let (host, request) = (self.host.clone(), self.request.clone());
         tasks::spawn(run_exec(host, sandbox, request, tx));
@@ -175,6 +222,10 @@ impl ExecRelay {
         loop {
             let event = tokio::select! {
                 event = events.recv() => event,
+                () = tokio::time::sleep(KEEP_ALIVE), if !started => {
+                    self.end_wait();
+                    continue;
+                }
                 () = self.tx.closed() => return Ok(Attempt::Done),
             };
             let error = match event {
@@ -199,7 +250,9 @@ impl ExecRelay {
         patience: Duration,
     ) -> Result<Attempt> {
         let call = calls::run_exec(&remote.id.to_string(), &self.request);
-        let headers = Vec::from_iter(self.owner.as_deref().map(|owner| (OWNER, owner)));
+        let waited = self.measure_wait().as_millis().to_string();
+        let mut headers = vec![(WAITED, waited.as_str())];
+        headers.extend(self.owner.as_deref().map(|owner| (OWNER, owner)));
         // A command with input is hung up if its first request loses its connection.
         let may_repeat = !self.request.is_interactive();
         let asking = (membership.peers).ask_and_keep(remote.addr, &call, &headers, may_repeat);
@@ -218,13 +271,18 @@ impl ExecRelay {
         };
         let mut started = false;
         loop {
+            let heard_at = Instant::now();
             let event = tokio::select! {
                 line = events.next_line() => match line.transpose() {
-                    None => continue,
+                    None => {
+                        self.end_wait();
+                        continue;
+                    }
                     event => event,
                 },
                 () = self.tx.closed() => return Ok(Attempt::Done),
                 () = tokio::time::sleep(SILENCE) => {
+                    self.begin_wait(heard_at);
                     match self.host.locator().is_still_there(remote).await {
                         // Treat a sandbox that has left like a broken connection.
                         Ok(false) => None,
@@ -268,12 +326,32 @@ impl ExecRelay {
     async fn pass_on(&mut self, event: ExecEvent) -> bool {
         let is_last = matches!(event, ExecEvent::Exit { .. });
         self.has_started |= matches!(event, ExecEvent::Started { .. });
+        self.end_wait();
+        if let ExecEvent::Started {
+            replayed, resumed, ..
+        } = event
+        {
+            let first = self.starts.map_or_else(Instant::now, |(first, _)| first);
+            self.starts = (!replayed && !resumed).then(|| (first, Instant::now()));
+        }
         let mut events = self.output.pass(event);
         if let Some(incident) = self.output.find_second_run()
             && let Some(ExecEvent::Exit { turn, .. }) = events.last_mut()
             && let Some(mask) = self.note_second_run(incident).await
         {
             turn.mask = mask;
+        }
+        if let Some(ExecEvent::Exit { turn, .. }) = events.last_mut()
+            && let Some(incident) = self.take_lost_time()
+        {
+            if mask_sandbox(&self.host, &self.sandbox, incident.clone())
+                .await
+                .is_err()
+            {
+                mask_when_running(&self.host, &self.sandbox, incident.clone());
+            }
+            turn.mask.add_to_mask([&incident]);
+            turn.add_incident(incident);
         }
         for new in events {
             let _ = self.tx.send(new).await;
@@ -284,7 +362,7 @@ impl ExecRelay {
     /// Logs a second run. If the second run masks, returns the sandbox's new mask.
     async fn note_second_run(&self, incident: Incident) -> Option<Incidents> {
         if incident.masked {
-            match self.mask_sandbox(incident.clone()).await {
+            match mask_sandbox(&self.host, &self.sandbox, incident.clone()).await {
                 Ok(mask) => return Some(mask),
                 // The client sees that the mask lacks the incident, and can try again.
                 Err(error) => tracing::warn!(sandbox = %self.sandbox, %error, "cannot add a mask"),
@@ -297,22 +375,6 @@ impl ExecRelay {
             .record(sandbox.describe_incident(&incident)))
         .await;
         None
-    }
-
-    async fn mask_sandbox(&self, incident: Incident) -> Result<Incidents> {
-        let host = &self.host;
-        let location = host.locator().locate_sandbox(&self.sandbox).await?;
-        match (location, &host.membership) {
-            (Location::Here(sandbox), _) => add_to_mask(host, &sandbox, incident).await,
-            (Location::At(remote), Some(membership)) => {
-                let call = calls::add_to_mask(&remote.id.to_string(), &incident);
-                tokio::select! {
-                    mask = membership.peers.ask(remote.addr, call) => mask,
-                    moved = wait_for_departure(host, &remote, SILENCE) => Err(moved),
-                }
-            }
-            (elsewhere, _) => Err(elsewhere.describe(&self.sandbox)),
-        }
     }
 
     /// Finds the reason for the error of an older host, which sends none.
@@ -338,16 +400,6 @@ impl ExecRelay {
             (true, true) if is_interactive => Err(error.context("the session was interrupted")),
             (true, true) => Ok(Attempt::Lost(error)),
             (true, false) => Ok(Attempt::Refused(error)),
-        }
-    }
-}
-
-/// Waits until a sandbox has left the host at which it was found.
-async fn wait_for_departure(host: &Host, remote: &RemoteSandbox, mut pause: Duration) -> HostError {
-    loop {
-        tokio::time::sleep(std::mem::replace(&mut pause, SILENCE)).await;
-        if let Ok(false) = host.locator().is_still_there(remote).await {
-            return HostError::unavailable(ErrorReason::Moved, "its host did not respond");
         }
     }
 }

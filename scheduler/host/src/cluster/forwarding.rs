@@ -14,6 +14,7 @@ use tidepool_proto::ErrorKind;
 use tidepool_proto::api::RemoveQuery;
 use tidepool_proto::hosts::HostState;
 
+use crate::cluster::held_requests::HeldRequest;
 use crate::error::Result;
 use crate::host::Host;
 use crate::host::locator::{Location, RemoteSandbox};
@@ -136,9 +137,9 @@ pub(crate) async fn forward_to_running_or_waiting(
 }
 
 async fn forward_when_settled(
-    host: &Host,
+    host: &Arc<Host>,
     which: &SandboxRef,
-    request: Request,
+    mut request: Request,
     next: Next,
     takes_waiting: bool,
 ) -> Result<Response> {
@@ -147,12 +148,19 @@ async fn forward_when_settled(
     };
     let was_forwarded = request.headers().contains_key(FORWARDED);
     let mut until = Instant::now() + FAILOVER_WAIT;
+    let mut held = HeldRequest::begin(host, which, request.headers());
     loop {
         let obstacle = match host.locator().locate_sandbox(which).await {
-            Ok(Location::Here(_)) => return Ok(next.run(request).await),
+            Ok(Location::Here(_)) => {
+                held.hand_over(request.headers_mut());
+                return Ok(next.run(request).await);
+            }
             Ok(moved @ Location::At(_)) if was_forwarded => return Err(moved.describe(which)),
             Ok(Location::At(remote)) => match membership.peers.connect(remote.addr).await {
-                Ok(connection) => return connection.send(bind_request(request, &remote)).await,
+                Ok(connection) => {
+                    held.hand_over(request.headers_mut());
+                    return connection.send(bind_request(request, &remote)).await;
+                }
                 Err(e) if is_restarting(host, &remote).await => {
                     until = Instant::now() + FAILOVER_WAIT;
                     tokio::time::sleep(RESTART_POLL).await;
@@ -169,6 +177,7 @@ async fn forward_when_settled(
                     .filter(|id| takes_waiting && membership.find_wait(*id).is_some());
                 // The work keeps this host from starting the sandbox, and from passing it on.
                 if let Some(_work) = id.and_then(|id| membership.begin_work(id)) {
+                    held.hand_over(request.headers_mut());
                     return Ok(next.run(request).await);
                 }
                 pending.describe(which)

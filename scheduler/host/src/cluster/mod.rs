@@ -27,6 +27,7 @@ pub(crate) mod fleet;
 pub(crate) mod forks;
 pub(crate) mod forwarding;
 pub(crate) mod founding;
+pub(crate) mod held_requests;
 pub(crate) mod kept_calls;
 pub(crate) mod lease_keeper;
 pub(crate) mod link_monitor;

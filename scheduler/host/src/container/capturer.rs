@@ -3,29 +3,37 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use tidepool_basics::tasks;
 use tidepool_fs::{NullSink, TreeIndex};
-use tidepool_inspector::FileEffects;
 use tidepool_inspector::observation::Baseline;
+use tidepool_inspector::{FileEffects, TaskTable};
 use tidepool_proto::turn::Evidence;
 use tidepool_proto::{ChunkName, SandboxId};
+use tidepool_scheduler_core::background_work::{ProcessState, Processes, WorkSample};
 use tidepool_scheduler_core::groups::networks::ends_inside;
 
 use crate::backend::capturer::{Capture, CaptureRequest, Capturer, FileSummary, ProcessActivity};
+use crate::backend::capturer::{ShownChange, ShownFiles};
 use crate::container::capture::ContainerCapture;
 use crate::container::files::{UpperReader, describe_outside_writer};
+use crate::container::member::ObservedMember;
 use crate::container::observed::{CaptureContext, ObservedSandbox};
+use crate::container::shown_files::ChangeFinder;
 use crate::error::{HostError, Result};
 use crate::images::joined::join_images;
+
+/// A sandbox can make the look at its paths hang, as with a file system of its own.
+const PATH_TIME: Duration = Duration::from_secs(1);
 
 pub(super) struct ContainerCapturer {
     id: SandboxId,
     sandbox: ObservedSandbox,
     /// The capture that awaits its commit, and the index on which it was built.
     pending: Option<(ContainerCapture, Option<Arc<TreeIndex>>)>,
+    captured_work: Option<WorkSample>,
 }
 
 impl ContainerCapturer {
@@ -35,6 +43,7 @@ impl ContainerCapturer {
             id,
             sandbox,
             pending,
+            captured_work: None,
         }
     }
 
@@ -176,7 +185,10 @@ impl Capturer for ContainerCapturer {
             sandbox.group_images = capture.group_images;
         }
         let mut settlings = capture.settlings.into_iter();
+        let work = self.captured_work.insert(WorkSample::default());
         for (member, seen) in sandbox.members.iter_mut().zip(capture.look.members) {
+            add_processes(&mut work.processes, &seen.tasks, member.init_pid, |_| false);
+            work.file_changes += seen.mark.count_file_changes();
             member.mark = seen.mark;
             if capture.kept_dump_at.is_some() {
                 // The old baseline stays, so the servers count as changed until their next dump.
@@ -236,6 +248,76 @@ impl Capturer for ContainerCapturer {
         may_differ
     }
 
+    async fn sample_work(&self, is_exempt: &(dyn Fn(u32) -> bool + Sync)) -> Option<WorkSample> {
+        let (sandbox, mut work) = (&self.sandbox, WorkSample::default());
+        let default = sandbox.layout.find_default();
+        for (position, member) in sandbox.members.iter().enumerate() {
+            let (inspector, slot) = (sandbox.host.inspector.clone(), member.slot);
+            work.file_changes += inspector.read_mark(slot).count_file_changes();
+            let tasks = tasks::spawn_blocking(move || inspector.tasks(slot)).await;
+            let is_exempt = |pid| position == default && is_exempt(pid);
+            add_processes(
+                &mut work.processes,
+                &tasks.ok()?.ok()?,
+                member.init_pid,
+                is_exempt,
+            );
+        }
+        Some(work)
+    }
+
+    fn take_captured_work(&mut self) -> Option<WorkSample> {
+        self.captured_work.take()
+    }
+
+    fn count_events(&self) -> Option<u64> {
+        let inspector = &self.sandbox.host.inspector;
+        let marks = (self.sandbox.members.iter()).map(|member| inspector.read_mark(member.slot));
+        Some(
+            marks
+                .map(|mark| mark.count_file_changes() + mark.count_process_events())
+                .sum(),
+        )
+    }
+
+    async fn judge_shown_files(&self, shown: ShownFiles<'_>) -> ShownChange {
+        let sandbox = &self.sandbox;
+        let has_run = shown.has_programs
+            && !matches!(
+                self.read_activity(shown.is_tool).await,
+                ProcessActivity::Rested
+            );
+        let mut is_disk_dirty = has_run && sandbox.files.index.is_none();
+        for member in &sandbox.members {
+            let mark = sandbox.host.inspector.read_mark(member.slot);
+            // The probe set `walk` counts nothing.
+            let is_unknown = has_run && mark == Default::default();
+            is_disk_dirty |= shown.has_programs
+                && (is_unknown || mark.count_file_changes() != member.mark.count_file_changes());
+        }
+        let is_named = |own: &&ObservedMember| own.service.as_deref() == shown.service;
+        let default = &sandbox.members[sandbox.layout.find_default()];
+        let member = sandbox.members.iter().find(is_named).unwrap_or(default);
+        let paths = match shown.paths {
+            Some(paths) if has_run || is_disk_dirty => paths,
+            None if is_disk_dirty => return ShownChange::Possible,
+            _ => return ShownChange::None,
+        };
+        let index = sandbox.files.committed_index.clone();
+        let finder = ChangeFinder {
+            init_pid: member.init_pid,
+            changed_from_ms: shown.changed_from_ms,
+            is_disk_dirty,
+            upper: (index.filter(|_| sandbox.layout.group.is_none()))
+                .map(|index| (sandbox.files.dir.upper(), index)),
+        };
+        let judged = tasks::spawn_blocking(move || finder.judge_paths(&paths));
+        match tokio::time::timeout(PATH_TIME, judged).await {
+            Ok(Ok(change)) => change,
+            _ => ShownChange::Possible,
+        }
+    }
+
     async fn read_files(&mut self) -> Result<TreeIndex> {
         let sandbox = &mut self.sandbox;
         // The inspector ignores the daemon's writes, which may follow. So the index stays away.
@@ -245,5 +327,20 @@ impl Capturer for ContainerCapturer {
         let mut reader = UpperReader::new(&sandbox.host, &sandbox.files, index);
         let read = tasks::spawn_blocking(move || reader.read_upper(&effects, &mut NullSink));
         Ok(read.await??.ok_or_else(describe_outside_writer)?.index)
+    }
+}
+
+/// Adds the living processes of one member, by their pids on the host.
+fn add_processes(
+    processes: &mut Processes,
+    table: &TaskTable,
+    init_pid: u32,
+    is_exempt: impl Fn(u32) -> bool,
+) {
+    let living = table.tasks.iter().filter(|task| !task.exited);
+    for task in living.filter(|task| task.tgid != init_pid && !is_exempt(task.ns_tgid)) {
+        let parent = Some(task.parent_tgid).filter(|parent| *parent != init_pid);
+        let new = ProcessState { parent, cpu_ns: 0 };
+        processes.entry(task.tgid).or_insert(new).cpu_ns += task.sum_exec_runtime_ns;
     }
 }

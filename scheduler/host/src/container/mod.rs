@@ -35,6 +35,7 @@ mod member;
 pub(crate) mod memory;
 mod observed;
 pub(crate) mod setup;
+mod shown_files;
 mod spare_list;
 mod spares;
 mod staging;

@@ -105,6 +105,7 @@ impl<'a> Starter<'a> {
         let members = observed.members.iter();
         let warnings = members.map(|member| self.host.runtime.read_restore_warnings(&member.name));
         let mut warnings = Vec::from_iter(warnings);
+        let next_wake = warnings.iter().map(|own| own.next_wake).min();
         let mut take = |field: fn(&mut RestoreWarnings) -> &mut Option<String>| {
             Vec::from_iter(warnings.iter_mut().map(|own| field(own).take()))
         };
@@ -122,6 +123,7 @@ impl<'a> Starter<'a> {
             programs_at_risk: self.layout.join_lines(at_risk.into_iter()),
             random_risk: (self.layout.join_lines(random.into_iter())).filter(|_| has_processes),
             start_time_users: self.layout.join_lines(start_times.into_iter()),
+            next_wake: next_wake.unwrap_or_default(),
             ..self.hand_over(&starters, observed)?
         })
     }
@@ -292,6 +294,7 @@ impl<'a> Starter<'a> {
             programs_at_risk: None,
             random_risk: None,
             start_time_users: None,
+            next_wake: Default::default(),
         })
     }
 }

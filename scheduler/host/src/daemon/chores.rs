@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use tidepool_basics::tasks;
 
-use super::cpu_shares::start_sharing_cpus;
 use super::expiry::{keep_expiring, keep_following_gateway_records};
 use super::idle_sandboxes::keep_finding_idle;
 use super::images::{keep_evicting_images, keep_removing_layers};
+use super::lost_time::{keep_finding_waits, start_sharing_cpus};
 use super::pressure::keep_relieving_memory;
 use super::upkeep::{
     keep_following_upkeep, keep_forgetting_sandboxes, keep_marking_sleepers, keep_stopping_paused,
@@ -44,6 +44,7 @@ pub(super) fn start_chores(host: &Arc<Host>) {
     tasks::spawn(keep_removing_layers(host.clone()));
     tasks::spawn(host.start_trials.clone().keep_trying());
     tasks::spawn(return_freed_memory());
+    tasks::spawn(keep_finding_waits(host.clone()));
     start_sharing_cpus(host);
     host.backends.start_maintenance();
 }

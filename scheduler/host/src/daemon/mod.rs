@@ -2,12 +2,12 @@
 
 pub mod architecture;
 mod chores;
-mod cpu_shares;
 mod expiry;
 pub(crate) mod health;
 mod idle_sandboxes;
 mod images;
 mod imported_key;
+mod lost_time;
 mod own_conditions;
 mod pressure;
 mod renewal;

@@ -257,6 +257,7 @@ impl Foundation {
             engine: Arc::new(Engine::new()),
             unsealed: Arc::default(),
             used_keys: Arc::default(),
+            fetch_waits: Arc::default(),
             rescuer: None,
         };
         Ok(Self {
@@ -306,6 +307,9 @@ impl Foundation {
             futile_wait: Default::default(),
             refuses_large_turns: Default::default(),
             lease: None,
+            last_lapse: Default::default(),
+            predecessor_ended_ms: DiskProbe::read_last_write_ms(self.state.root()),
+            pending_masks: Default::default(),
             room: Room::start(
                 &cgroup_parent(&self.state),
                 self.limits.usable_memory_bytes,
@@ -406,6 +410,9 @@ async fn take_over_sandboxes(host: &Arc<Host>, succession: Succession) -> Result
         sandboxes.retain(|sandbox| membership.may_run(sandbox));
     }
     recover_sandboxes(host, sandboxes).await?;
+    if host.membership.is_none() {
+        DiskProbe::start(host.state.root())?;
+    }
     succession.finish(host.state.root());
     if let Some(reconciler) = reconciler {
         // It restores this host's sandboxes that could not be adopted.

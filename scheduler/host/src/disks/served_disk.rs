@@ -46,6 +46,12 @@ impl ServedDisk {
         Ok((Self::open(dir)?.ok_or(io::ErrorKind::NotFound)?, file))
     }
 
+    /// Names its directory, also after that is renamed.
+    pub(crate) fn read_dir_inode(&self) -> Result<u64> {
+        let dir = self.dir.metadata().context("reading a disk's directory")?;
+        Ok(std::os::unix::fs::MetadataExt::ino(&dir))
+    }
+
     /// Returns `None` if `dir` has a plain disk, or none.
     pub(crate) fn open(dir: &Path) -> io::Result<Option<Self>> {
         match File::open(dir.join(LOG)) {

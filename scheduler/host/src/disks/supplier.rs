@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tidepool_basics::tasks;
 use tidepool_fs::ext4::{BaseFile, PIECE_BYTES};
 use tidepool_fs::{TreeIndex, find_dropped_chunks};
-use tidepool_proto::{ChunkName, ErrorKind};
+use tidepool_proto::{ChunkName, ErrorKind, TreeId};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OnceCell, Semaphore};
@@ -24,6 +24,7 @@ use crate::disks::read_ahead::ReadAhead;
 use crate::disks::served_disk::ServedDisk;
 use crate::disks::server::{LOST, NO_ROOM};
 use crate::error::{Context, HostError, Result};
+use crate::store::fetch_waits::Fetched;
 use crate::store::first_reads::FirstReads;
 use crate::store::history::restore_error;
 use crate::store::transfer::Store;
@@ -44,6 +45,8 @@ const MAX_SUSPECTS: usize = 1 << 16;
 
 /// The ways in which the base of an image differs from that of a disk.
 pub(crate) trait ImageBase: Send + Sync {
+    fn tree(&self) -> TreeId;
+
     /// Fetches sorted pieces. Blocks.
     fn fetch_pieces(&self, base: &BaseFile, pieces: &[u64]) -> Result<()>;
 
@@ -169,8 +172,13 @@ impl Supplier {
         companion: impl Send + 'static,
     ) -> Result<()> {
         let (this, listener) = (self.clone(), disk.listen()?);
+        let subject = match &base.image {
+            Some(image) => Fetched::Image(image.tree()),
+            None => Fetched::Disk(disk.read_dir_inode()?),
+        };
         tasks::spawn(async move {
-            let work = futures::future::join(this.answer_server(&base, listener), this.fill(&base));
+            let answers = this.answer_server(&base, listener, subject);
+            let work = futures::future::join(answers, this.fill(&base));
             let end = async {
                 while disk.is_in_use() {
                     tokio::time::sleep(CHECK_INTERVAL).await;
@@ -226,10 +234,17 @@ impl Supplier {
         self.fetch(&Base::new(base, None, None), &pieces).map(drop)
     }
 
-    async fn answer_server(self: &Arc<Self>, base: &Arc<Base>, listener: UnixListener) {
+    async fn answer_server(
+        self: &Arc<Self>,
+        base: &Arc<Base>,
+        listener: UnixListener,
+        subject: Fetched,
+    ) {
         let mut ahead = ReadAhead::default();
         loop {
-            let answered = match listener.accept().await.context("accepting a disk server") {
+            let accepted = listener.accept().await.context("accepting a disk server");
+            let _wait = self.store.fetch_waits.begin(subject);
+            let answered = match accepted {
                 Ok((server, _)) => self.answer_request(base, server, &mut ahead).await,
                 Err(e) => Err(e),
             };

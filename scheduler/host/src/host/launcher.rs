@@ -18,6 +18,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::{Adoption, Launch, Staged, Started, offer_files_only};
+use crate::clock::now_ms;
 use crate::context::HostContext;
 use crate::egress::Past;
 use crate::egress::trust::install_authority;
@@ -35,6 +36,7 @@ use crate::sandbox::members::find_member;
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::proxy::{RunningEgress, RunningProxy};
 use crate::sandbox::record::LocalRecord;
+use crate::sandbox::unsaved::UnsavedWork;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 use crate::state::boot::read_boot_id;
 use crate::state::lent_paths::check_lent;
@@ -100,6 +102,7 @@ impl Launcher {
             )
             .await?;
         install_authority(&self.context, sandbox, &running).await?;
+        sandbox.absence.lock().has_run_here = true;
         // Saved only now, or a later daemon would mistake half a start for a running sandbox.
         sandbox.dir.save(&running.local)?;
         Ok(running)
@@ -160,6 +163,7 @@ impl Launcher {
         sandbox.notices.lock().identity_lost = identity_lost;
         sandbox.notices.lock().programs_at_risk = programs_at_risk;
         sandbox.notices.lock().random_risk = random_risk;
+        sandbox.absence.lock().has_run_here |= is_new_fork;
         if let Some(since_ms) = paused_ms {
             let local = &mut running.local;
             (local.paused, local.paused_ms) = (true, since_ms);
@@ -364,6 +368,11 @@ impl Launcher {
             seen_limit_hits: 0,
             freezes_read_at: (past.checkpoint.is_none() && !past.is_adopted).then(Instant::now),
             start_time_users: started.start_time_users,
+            next_wake: started.next_wake,
+            unsaved_work: UnsavedWork::new(match past.checkpoint {
+                Some(manifest) if past.is_adopted => manifest.created_ms,
+                _ => now_ms(),
+            }),
             _pause_mark: None,
             init: find_member(&*instance, None).init.clone(),
             instance,

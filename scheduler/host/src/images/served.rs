@@ -43,6 +43,7 @@ pub(super) struct ImageServers {
 /// One image, as the supplier sees it.
 struct ServedImage {
     servers: ImageServers,
+    tree: TreeId,
     dir: ImageDir,
     space: Arc<ImageSpace>,
 }
@@ -147,6 +148,7 @@ impl ImageServers {
     fn describe(&self, tree: TreeId, dir: &ImageDir) -> ServedImage {
         ServedImage {
             servers: self.clone(),
+            tree,
             dir: dir.clone(),
             space: self.spaces.find(tree, dir),
         }
@@ -197,6 +199,10 @@ impl ServedImage {
 }
 
 impl ImageBase for ServedImage {
+    fn tree(&self) -> TreeId {
+        self.tree
+    }
+
     fn fetch_pieces(&self, base: &BaseFile, pieces: &[u64]) -> Result<()> {
         let mut missing = Vec::new();
         for run in pieces.chunk_by(|a, b| a + 1 == *b) {

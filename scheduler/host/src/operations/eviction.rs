@@ -215,7 +215,7 @@ async fn commit_incidents(host: &Host, sandbox: &Sandbox, state: &mut TurnState)
     let (key, text) = (generate_key("kill"), "(the host ran out of memory)".into());
     let turn = newest.turn.next();
     let mut record = build_host_record(turn, &key, text, Verdict::Clean, newest.checkpoint);
-    state.add_page(&mut record, None);
+    sandbox.add_page(state, &mut record, None);
     record.conversation.unseen_from = newest.conversation.unseen_from;
     sandbox.turns(host).commit_record(state, &record).await
 }
@@ -242,6 +242,7 @@ pub(crate) async fn hold_sandbox(
         _ = host.wait_for_lost_lease() => {}
     }
     running.jobs.note_freeze(since.elapsed().as_millis() as u64);
+    sandbox.note_loss(&host, since.elapsed());
     running.update_pause_mark(&host);
     thaw_instance(&host, &sandbox, running.instance.clone()).await;
 }

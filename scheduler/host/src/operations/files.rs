@@ -37,7 +37,11 @@ const SMALL_FILE: usize = 1 << 20;
 /// The hex digits of a content's digest that a turn keeps.
 const DIGEST_DIGITS: usize = 32;
 
+/// The most paths of a listing that are checked one by one for unsaved changes.
+const MAX_SHOWN_PATHS: usize = 1000;
+
 /// The files of one sandbox, as one user sees them.
+#[derive(Clone)]
 pub(crate) struct Files {
     host: Arc<Host>,
     sandbox: Arc<Sandbox>,
@@ -80,12 +84,61 @@ impl Files {
     }
 
     pub(crate) async fn describe_path(&self, path: &str) -> FileResult<FileInfo> {
-        read_document(self.start_tool(&["stat", path]).await?).await
+        let described = read_document(self.start_tool(&["stat", path]).await?).await;
+        self.note_shown(Some(vec![path.to_owned()])).await;
+        described
     }
 
     pub(crate) async fn list_dir(&self, query: &FileQuery) -> FileResult<Vec<FileInfo>> {
         let depth = query.depth.unwrap_or(1).to_string();
-        read_document(self.start_tool(&["list", &query.path, &depth]).await?).await
+        let job = self.start_tool(&["list", &query.path, &depth]).await?;
+        let listed = read_document::<Vec<FileInfo>>(job).await;
+        let entries = listed.iter().flatten().map(|entry| &entry.path);
+        let paths = Vec::from_iter(entries.chain([&query.path]).cloned());
+        self.note_shown(Some(paths).filter(|paths| paths.len() <= MAX_SHOWN_PATHS))
+            .await;
+        listed
+    }
+
+    /// Keeps a failover from taking back unnoticed what the client is about to see. A missing file
+    /// counts too. Without `paths`, that may be any file.
+    async fn note_shown(&self, paths: Option<Vec<String>>) {
+        let service = self.service.as_deref();
+        self.sandbox
+            .note_shown_files(&self.host, service, paths)
+            .await;
+    }
+
+    /// Waits for the first output, so that most failures get an HTTP status. A later failure cuts
+    /// the response off. A file may change until the end, and each piece of a watch is a change.
+    async fn stream_output(
+        &self,
+        mut job: FileJob,
+        paths: Option<Vec<String>>,
+        is_watch: bool,
+    ) -> FileResult<Body> {
+        let first = job.read_piece().await;
+        if !is_watch {
+            self.note_shown(paths.clone()).await;
+        }
+        let Some(first) = first? else {
+            return Ok(Body::empty());
+        };
+        let reading = (job, self.clone(), paths);
+        let rest = futures::stream::try_unfold(reading, move |mut reading| async move {
+            let (job, files, paths) = &mut reading;
+            let piece = job.read_piece().await.map_err(|e| {
+                tracing::info!(error = e.message, "a download broke off");
+                e.message
+            })?;
+            if is_watch || piece.is_none() {
+                files.note_shown(paths.clone()).await;
+            }
+            Ok::<_, String>(piece.map(|piece| (piece, reading)))
+        });
+        Ok(Body::from_stream(
+            futures::stream::iter([Ok(first)]).chain(rest),
+        ))
     }
 
     pub(crate) async fn read_content(&self, query: &FileQuery) -> FileResult<Body> {
@@ -97,13 +150,15 @@ impl Files {
         }
         let setup = self.set_up_tool(offset.map(|n| format!("--offset={n}")));
         let job = FileJob::start(&self.sandbox, &[operation, &query.path], setup.await?).await?;
-        stream_output(job).await
+        let paths = (!query.archive).then(|| vec![query.path.clone()]);
+        self.stream_output(job, paths, false).await
     }
 
     pub(crate) async fn watch_dir(&self, query: &FileQuery) -> FileResult<Body> {
         let mut arguments = vec!["watch", &query.path];
         arguments.extend(query.recursive.then_some("recursive"));
-        stream_output(self.start_tool(&arguments).await?).await
+        self.stream_output(self.start_tool(&arguments).await?, None, true)
+            .await
     }
 
     /// Writes a file or unpacks an archive, as one turn.
@@ -375,24 +430,6 @@ async fn send_content(
 
 fn describe_broken_upload(e: axum::Error) -> HostError {
     HostError::invalid(format!("the upload was cut off: {e}"))
-}
-
-/// Waits for the first output, so that most failures get an HTTP status. A later failure cuts the
-/// response off.
-async fn stream_output(mut job: FileJob) -> FileResult<Body> {
-    let Some(first) = job.read_piece().await? else {
-        return Ok(Body::empty());
-    };
-    let rest = futures::stream::try_unfold(job, |mut job| async {
-        let piece = job.read_piece().await.map_err(|e| {
-            tracing::info!(error = e.message, "a download broke off");
-            e.message
-        })?;
-        Ok::<_, String>(piece.map(|piece| (piece, job)))
-    });
-    Ok(Body::from_stream(
-        futures::stream::iter([Ok(first)]).chain(rest),
-    ))
 }
 
 async fn read_document<T: DeserializeOwned>(mut job: FileJob) -> FileResult<T> {

@@ -375,6 +375,7 @@ fn build_record(
         forked_from: None,
         unsealed_turns: None,
         pause: None,
+        unsaved: None,
         asleep_since_ms: None,
         is_sleep_unasked: false,
         owner: None,

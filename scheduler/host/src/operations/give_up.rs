@@ -249,7 +249,7 @@ async fn save_files_aside(
     let mut record = build_host_record(turn, &generate_key("back"), text, Verdict::Clean, before.0);
     let why = "its host could not save it before it left";
     sandbox.note_incident(host, state, Disturbance::Failover { why }.judge());
-    state.add_page(&mut record, None);
+    sandbox.add_page(state, &mut record, None);
     record.conversation.unseen_from = newest.and_then(|turn| turn.conversation.unseen_from);
     if let Err(error) = sandbox.turns(host).commit_record(state, &record).await {
         let name = &sandbox.record.name;

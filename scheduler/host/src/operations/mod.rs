@@ -17,6 +17,7 @@ pub(crate) mod fallback;
 pub(crate) mod files;
 pub(crate) mod first_rules;
 pub(crate) mod fork;
+pub(crate) mod gaps;
 pub(crate) mod give_up;
 pub(crate) mod groups;
 pub(crate) mod healing;

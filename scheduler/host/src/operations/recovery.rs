@@ -19,6 +19,7 @@ use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{Context, Result};
 use crate::host::Host;
 use crate::operations::deaths::record_death;
+use crate::operations::gaps::count_restart;
 use crate::operations::lifecycle::delete_sandbox;
 use crate::operations::reboot::{is_of_earlier_boot, note_comeback};
 use crate::sandbox::{Sandbox, TurnState};
@@ -151,10 +152,17 @@ async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnStat
         }
         state.unsaved = Some(state.turn);
     }
+    let newest_turn = newest;
     let newest = state.previous.as_ref().map(|(_, manifest)| manifest);
     let adoption = host.launcher.adopt_instance(sandbox, &local, book, newest);
     match adoption.await? {
-        Adoption::Alive(running) => state.running = Some(running),
+        Adoption::Alive(running) => {
+            if let Some(newest) = &newest_turn {
+                count_restart(host, sandbox, &running, newest).await;
+            }
+            sandbox.absence.lock().has_run_here = true;
+            state.running = Some(running);
+        }
         Adoption::Dead => {
             record_death(host, sandbox, &local, None);
             host.launcher.report_death(sandbox.id);

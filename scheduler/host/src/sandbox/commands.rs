@@ -60,6 +60,9 @@ pub(crate) struct RunningCommand {
     /// It has input that cannot be sent twice.
     pub(crate) is_interactive: bool,
     pub(crate) holds_up_moves: bool,
+    pub(crate) is_background: bool,
+    /// Its request has switched the checkpoints of intervals off.
+    pub(crate) forbids_checkpoints: bool,
     /// It has a terminal or input, in the foreground or in the background.
     pub(crate) has_input: bool,
     /// Closed when the client is gone.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use tidepool_basics::tasks;
 use tidepool_proto::api::SandboxState;
-use tidepool_proto::mask::{Disturbance, LONG_FREEZE};
+use tidepool_proto::mask::Disturbance;
 use tidepool_runtime::SandboxError;
 use tidepool_scheduler_core::incident_book::Look;
 
@@ -16,10 +16,12 @@ use crate::sandbox::members::INIT_TIME;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 
 /// Init is asked no more often. It adds up the freezes during one of its waits, so a turn must
-/// still wake it well before those reach [`LONG_FREEZE`].
+/// still wake it well before those mask.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
 /// A result waits so long for its look. A sandbox may starve its own init, and must not mask itself.
 const RESULT_TIME: Duration = Duration::from_secs(30);
+/// The same for a turn without a result.
+const TURN_TIME: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 impl Sandbox {
@@ -56,7 +58,7 @@ impl Sandbox {
         host: &HostContext,
         state: &mut TurnState,
     ) -> Result<()> {
-        self.look_for_incidents(host, state, LONG_FREEZE).await?;
+        self.look_for_incidents(host, state, TURN_TIME).await?;
         Ok(())
     }
 
@@ -99,6 +101,7 @@ impl Sandbox {
         patience: Duration,
     ) -> Result<Look> {
         let look = self.collect_shortages(host, state).await;
+        self.collect_lost_time(host, state);
         let calls = self
             .call_watch()
             .filter(|_| self.state() == SandboxState::Running);
@@ -126,7 +129,8 @@ impl Sandbox {
             return Ok(Look::Missed);
         };
         running.freezes_read_at = Some(asked_at);
-        let freeze = Disturbance::Freeze(longest).judge();
+        let (time, limit) = (longest, host.config.limit_lost_time());
+        let freeze = Disturbance::Freeze { time, limit }.judge();
         if freeze.masked {
             self.note_incident_of(host, running, newest, freeze);
             running.forget_freezes().await;
@@ -137,7 +141,7 @@ impl Sandbox {
 
 impl RunningSandbox {
     /// Returns `None` if an init does not respond, as when its own sandbox starves it.
-    async fn read_longest_freeze(&self, patience: Duration) -> Option<Duration> {
+    pub(crate) async fn read_longest_freeze(&self, patience: Duration) -> Option<Duration> {
         let members = self.list_members();
         let asked = join_all(members.iter().map(|own| own.init.read_longest_freeze()));
         let responses = tokio::time::timeout(patience, asked).await.ok()?;

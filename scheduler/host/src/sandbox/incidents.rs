@@ -29,21 +29,23 @@ impl TurnState {
         let running = self.running.as_ref();
         running.map_or_else(Incidents::default, |r| r.book.lock().list_unreported())
     }
-
-    /// Adds the book's page to a turn without a capture. `end` is that of its command, if any.
-    pub(crate) fn add_page(
-        &self,
-        record: &mut TurnRecord,
-        end: Option<&CommandEnd>,
-    ) -> Option<Page> {
-        let book = &self.running.as_ref()?.book;
-        let page = book.lock().write_page(record.turn, end);
-        page.add_to(record);
-        Some(page)
-    }
 }
 
 impl Sandbox {
+    /// Adds the book's page to a turn without a capture. `end` is that of its command, if any.
+    pub(crate) fn add_page(
+        &self,
+        state: &TurnState,
+        record: &mut TurnRecord,
+        end: Option<&CommandEnd>,
+    ) -> Option<Page> {
+        let book = &state.running.as_ref()?.book;
+        let page = book.lock().write_page(record.turn, end);
+        page.add_to(record);
+        (self.lost_time.lock()).add_to(&mut record.evidence, record.ended_ms);
+        Some(page)
+    }
+
     /// Shares the book of an instance that is starting, whose services may report at once.
     pub(crate) fn share_book(&self, book: IncidentBook) -> SharedBook {
         let book = Arc::new(Mutex::new(book));

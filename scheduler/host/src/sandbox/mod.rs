@@ -17,6 +17,7 @@ pub(crate) mod incidents;
 mod life;
 pub(crate) mod limits;
 pub(crate) mod log_keeper;
+pub(crate) mod lost_time;
 pub(crate) mod main_command;
 pub(crate) mod members;
 mod notices;
@@ -31,6 +32,7 @@ pub(crate) mod sleep;
 mod stored;
 mod stored_policy;
 pub(crate) mod unknown_fields;
+pub(crate) mod unsaved;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -47,6 +49,7 @@ use tidepool_proto::{CheckpointId, Epoch, SandboxId, TurnNo};
 use tidepool_runtime::{InitClient, SandboxName};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 use tidepool_scheduler_core::life_cycle::LifeCycle;
+use tidepool_scheduler_core::lost_time::LostTime;
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 use tokio::sync::MutexGuard;
 use tokio_util::sync::DropGuard;
@@ -78,6 +81,7 @@ use crate::sandbox::restore_plan::NO_USER_NAMESPACE;
 use crate::sandbox::settings::Settings;
 use crate::sandbox::sleep::SleepState;
 use crate::sandbox::stored::RecordInStore;
+use crate::sandbox::unsaved::UnsavedWork;
 use crate::state::lease::PauseMark;
 use crate::store::head::HeadGuess;
 use crate::store::transfer::Store;
@@ -98,6 +102,13 @@ pub struct Sandbox {
     pub(crate) settings: Settings,
     pub(crate) notices: Mutex<Notices>,
     pub(crate) joined_epochs: JoinedEpochs,
+    /// It outlasts an instance, because requests wait while there is none.
+    pub(crate) lost_time: Mutex<LostTime>,
+    pub(crate) absence: Mutex<lost_time::Absence>,
+    /// Each open tunnel to a port has a reference.
+    tunnels: Arc<()>,
+    /// Wakes the watch for background work, which rests while the sandbox has no program.
+    pub(crate) turn_ended: tokio::sync::Notify,
     /// The ignore rules as given, and parsed.
     ignore: Vec<String>,
     rules: IgnoreRules,
@@ -218,6 +229,9 @@ pub struct RunningSandbox {
     pub(crate) freezes_read_at: Option<Instant>,
     /// The restored programs that depend on the start times of processes.
     pub(crate) start_time_users: Option<String>,
+    /// The time from the restored dump until the first of its threads runs by itself.
+    pub(crate) next_wake: std::time::Duration,
+    pub(crate) unsaved_work: UnsavedWork,
     pub(crate) _pause_mark: Option<PauseMark>,
     pub(crate) capturer: Box<dyn Capturer>,
 }
@@ -284,6 +298,10 @@ impl Sandbox {
             settings: Settings::new(&record),
             notices: Mutex::default(),
             joined_epochs: JoinedEpochs::default(),
+            lost_time: Mutex::new(LostTime::new(config.limit_lost_time())),
+            absence: Mutex::default(),
+            tunnels: Arc::default(),
+            turn_ended: Default::default(),
             ignore,
             rules,
             public: Mutex::new(Public {
@@ -367,6 +385,7 @@ impl Sandbox {
             programs_at_risk: (notices.random_risk.into_iter())
                 .chain(notices.programs_at_risk)
                 .reduce(|first, others| format!("{first}; {others}")),
+            lost_ms: (p.instance.is_some()).then(|| self.lost_time.lock().total_ms()),
             mask: (p.book.filter(|_| p.instance.is_some())).map(|book| book.lock().mask().clone()),
             owner: self.settings.owner(),
             durability: self.record.durability,

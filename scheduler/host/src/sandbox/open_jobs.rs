@@ -25,6 +25,8 @@ struct OpenJob {
     resume_key: Option<String>,
     /// Keeps interval checkpoints going while no request follows the job, as after a restore.
     checkpoints: Option<Arc<DropGuard>>,
+    /// The job is older than this instance or daemon, and no request has followed it since.
+    is_inherited: bool,
     /// Its service in a group, if that is known.
     service: Option<String>,
     troubles: JobTroubles,
@@ -51,12 +53,17 @@ impl OpenJobs {
     /// its `checkpoints`.
     pub(crate) fn insert(&mut self, key: String, resume_key: Option<String>) {
         let job = self.by_key.entry(key).or_default();
-        (job.resume_key, job.checkpoints) = (resume_key, None);
+        (job.resume_key, job.checkpoints, job.is_inherited) = (resume_key, None, false);
     }
 
     /// Opens a job that no request follows.
     pub(crate) fn insert_unfollowed(&mut self, key: String, checkpoints: Arc<DropGuard>) {
-        self.by_key.entry(key).or_default().checkpoints = Some(checkpoints);
+        let job = self.by_key.entry(key).or_default();
+        (job.checkpoints, job.is_inherited) = (Some(checkpoints), true);
+    }
+
+    pub(crate) fn is_inherited(&self, key: &str) -> bool {
+        self.by_key.get(key).is_some_and(|job| job.is_inherited)
     }
 
     /// Gives up an ended job's share in `checkpoints`, which stop with the last share. The job

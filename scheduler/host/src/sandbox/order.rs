@@ -26,6 +26,13 @@ pub(crate) struct TurnOrder {
     last_boundary: Mutex<Instant>,
     /// The time of the dump, if the last turn has kept it for servers that ran.
     kept_dump_at: Mutex<Option<Instant>>,
+    /// Each [`PassedHead`] has a reference.
+    heads: Arc<()>,
+}
+
+/// An agent has the head of a response whose body is held. Clients repeat no such call.
+pub(crate) struct PassedHead {
+    _share: Arc<()>,
 }
 
 impl TurnOrder {
@@ -43,6 +50,7 @@ impl TurnOrder {
             since: Instant::now(),
             last_boundary: Mutex::new(Instant::now()),
             kept_dump_at: Mutex::new(None),
+            heads: Arc::default(),
         })
     }
 
@@ -82,6 +90,17 @@ impl TurnOrder {
 
     pub(crate) fn is_answer_passing(&self) -> bool {
         self.machine.lock().is_answer_passing()
+    }
+
+    /// Waits until no capture is under way, and keeps the host's own checkpoints from beginning.
+    pub(crate) async fn pass_head(&self) -> PassedHead {
+        let _share = self.heads.clone();
+        self.wait_until(|machine, _| !machine.is_capturing()).await;
+        PassedHead { _share }
+    }
+
+    pub(crate) fn has_passed_head(&self) -> bool {
+        Arc::strong_count(&self.heads) > 1
     }
 
     /// Returns whether streams have kept a request from its checkpoint for [`ANSWER_TIME`].

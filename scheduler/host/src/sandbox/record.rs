@@ -94,6 +94,9 @@ pub struct SandboxRecord {
     /// Set while it is paused. Like the annotation, it is current only in the store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause: Option<Pause>,
+    /// The last note for a restore. It is current only in the store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unsaved: Option<UnsavedNote>,
     /// Set from its sleep until its next start or stop. It is current only in the store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asleep_since_ms: Option<u64>,
@@ -142,6 +145,14 @@ pub struct EgressRecord {
     /// The sandbox or its parent has run without rules, so its init may lack their variables.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_late: bool,
+}
+
+/// An incident for a restore of `checkpoint`, unless a turn after `turn` has captured the sandbox.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnsavedNote {
+    pub checkpoint: tidepool_proto::CheckpointId,
+    pub turn: TurnNo,
+    pub incident: tidepool_proto::api::Incident,
 }
 
 /// A user's pause of a sandbox.

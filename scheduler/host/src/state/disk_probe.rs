@@ -1,12 +1,13 @@
 //! Notices a state directory that takes no writes. `cluster/lease_keeper.rs` then lets the lease
-//! end, so that the sandboxes go on elsewhere.
+//! end, so that the sandboxes go on elsewhere. The last write also tells the next daemon when this
+//! daemon has ended.
 
 use std::fs::File;
 use std::io::ErrorKind::StorageFull;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use tidepool_proto::ErrorKind;
@@ -42,6 +43,12 @@ impl DiskProbe {
             }
         });
         Ok(Self { writing_since })
+    }
+
+    /// Call this before [`Self::start`].
+    pub(crate) fn read_last_write_ms(dir: &Path) -> Option<u64> {
+        let written = dir.join(FILE).metadata().ok()?.modified().ok()?;
+        Some(written.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64)
     }
 
     /// Fails while the file system takes no writes.

@@ -6,6 +6,7 @@ pub mod chunk_cache;
 mod earlier_keys;
 mod encoder;
 pub(crate) mod ended_commands;
+pub(crate) mod fetch_waits;
 pub(crate) mod first_reads;
 pub(crate) mod head;
 mod heartbeat;

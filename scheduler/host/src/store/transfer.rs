@@ -67,6 +67,7 @@ pub struct Store {
     pub(crate) engine: Arc<Engine>,
     pub(crate) unsealed: Arc<Unsealed>,
     pub(crate) used_keys: Arc<UsedKeys>,
+    pub(crate) fetch_waits: Arc<super::fetch_waits::FetchWaits>,
     /// Its fetchers ask this before they report a lost chunk.
     pub(crate) rescuer: Option<Arc<dyn Rescuer>>,
 }

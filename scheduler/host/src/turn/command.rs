@@ -51,6 +51,8 @@ pub(crate) struct FinishedCommand {
     pub(crate) may_keep_dump: bool,
     /// The instance is about to end. It is frozen before the capture, and stays frozen.
     pub(crate) is_last: bool,
+    /// The host takes this checkpoint by itself.
+    pub(crate) is_unasked: bool,
     /// A last turn fails before its capture if the frozen instance waits for its model.
     pub(crate) yields_to_call: bool,
     /// For a first turn: a round of the collection in which the files that the sandbox began with
@@ -77,6 +79,7 @@ impl FinishedCommand {
             is_whole: false,
             may_keep_dump: false,
             is_last: false,
+            is_unasked: false,
             yields_to_call: false,
             rests_on: None,
         }

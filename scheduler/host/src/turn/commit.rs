@@ -13,6 +13,7 @@ use crate::engine::Stage;
 use crate::error::{HostError, Obstacle, Result};
 use crate::metrics::METRICS;
 use crate::sandbox::TurnState;
+use crate::sandbox::lost_time::estimate_saving;
 use crate::sandbox::record::SandboxRecord;
 use crate::store::records::StoredTurn;
 use crate::store::transfer::{PIN_AGAIN, Uploaded};
@@ -26,6 +27,8 @@ pub(crate) struct CommittedTurn {
     pub(crate) checkpoint: Option<NewCheckpoint>,
     /// The chunks of the upload, if only ignorable files changed. No checkpoint keeps them.
     pub(crate) ignored_chunks: Option<HashSet<ChunkName>>,
+    /// The time that the commit has taken beyond the ordinary.
+    pub(crate) delay: std::time::Duration,
 }
 
 impl NewTurn<'_> {
@@ -42,6 +45,8 @@ impl NewTurn<'_> {
         let change = self.compare_with_previous(host, command)?;
         let paths = self.list_changed_paths(host, &change).await;
         let checkpoint = self.build_checkpoint(host, command, &change);
+        let mut wait = sandbox.begin_store_wait();
+        wait.allow(estimate_saving(0, uploaded.names.len()));
         let _slot = match checkpoint {
             Some(_) => Some(
                 host.engine
@@ -74,6 +79,7 @@ impl NewTurn<'_> {
         Ok(CommittedTurn {
             info: StoredTurn { record, bytes }.info(),
             checkpoint,
+            delay: wait.measure_excess(),
             ignored_chunks: change.ignorable.is_some().then_some(uploaded.names),
         })
     }

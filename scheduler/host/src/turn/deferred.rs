@@ -14,6 +14,7 @@ use tidepool_store_client::Commit;
 
 use crate::error::{HostError, Result};
 use crate::sandbox::TurnState;
+use crate::sandbox::lost_time::estimate_saving;
 use crate::sandbox::order::Boundary;
 use crate::store::records::{StoredTurn, name_deferred_checkpoint};
 use crate::turn::Turns;
@@ -76,6 +77,11 @@ impl Turns<'_> {
             build_host_record(turn, &command.key, command.command, Verdict::Clean, *base);
         let upload = self.begin_upload(&command.priority);
         let order = output.order.clone();
+        let mut wait = self.sandbox.begin_store_wait();
+        wait.allow(estimate_saving(
+            output.stdout.end() + output.stderr.end(),
+            0,
+        ));
         let result = output.journal(&self.host.store.key, &upload).await;
         let uploaded = upload.finish().await?;
         record.result.insert(result?).rerun = Some(rerun);
@@ -89,7 +95,9 @@ impl Turns<'_> {
         record.started_ms = command.started_ms;
         record.evidence.reasons = vec!["its checkpoint is the next turn".into()];
         order.add_to(&mut record.evidence);
-        let page = state.add_page(&mut record, command.end.as_ref());
+        let page = self
+            .sandbox
+            .add_page(state, &mut record, command.end.as_ref());
         record.stats.sent_bytes = uploaded.sent.bytes;
         record.stats.sent_chunks = uploaded.sent.chunks;
         record.stats.exposed_us = since.elapsed().as_micros() as u64;

@@ -1,13 +1,14 @@
-//! Checkpoints of what a sandbox's processes do while no command runs. `host/launcher.rs` begins
-//! them for each instance. A sandbox whose processes rest gets no turn.
+//! Checkpoints of what a sandbox's processes do while no command waits for them: after a lull, and
+//! when their work has ended. `host/launcher.rs` begins them for each instance. A sandbox whose
+//! processes rest gets no turn.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tidepool_basics::tasks;
 use tidepool_proto::api::files::FILE_TOOL;
+use tidepool_proto::mask::Disturbance;
 use tidepool_scheduler_core::engine::Urgency;
-use tidepool_scheduler_core::turn::Occasion;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::backend::capturer::ProcessActivity;
@@ -16,6 +17,7 @@ use crate::engine::Priority;
 use crate::key::generate_key;
 use crate::sandbox::guard::TurnGuard;
 use crate::sandbox::{Sandbox, TurnState};
+use crate::turn::background::wait_for_end_of_work;
 use crate::turn::command::FinishedCommand;
 
 /// After failures, the wait grows up to this many times the configured one.
@@ -28,8 +30,16 @@ const WAITER_POLL: Duration = Duration::from_millis(50);
 pub(crate) fn begin_idle_checkpoints(host: &Arc<HostContext>, sandbox: &Arc<Sandbox>) -> DropGuard {
     let ended = CancellationToken::new();
     if !host.config.checkpoint_idle_after.is_zero() {
-        let (host, sandbox) = (host.clone(), sandbox.clone());
-        tasks::spawn(repeat_checkpoints(host, sandbox, ended.clone()));
+        tasks::spawn(repeat_checkpoints(
+            host.clone(),
+            sandbox.clone(),
+            ended.clone(),
+        ));
+        tasks::spawn(save_ended_work(
+            host.clone(),
+            sandbox.clone(),
+            ended.clone(),
+        ));
     }
     ended.drop_guard()
 }
@@ -54,6 +64,25 @@ async fn repeat_checkpoints(
     }
 }
 
+async fn save_ended_work(host: Arc<HostContext>, sandbox: Arc<Sandbox>, ended: CancellationToken) {
+    let due = || wait_for_end_of_work(&host, &sandbox);
+    while let Some(mut guard) = ended.run_until_cancelled(due()).await {
+        let has_run = has_unsaved_activity(&sandbox, &mut guard).await;
+        if let Some(running) = &mut guard.running {
+            // Only new work may cause the next try.
+            let now = running.unsaved_work.now_ms();
+            running.unsaved_work.watch.dismiss(now);
+        }
+        if has_run && !take_checkpoint(&host, &sandbox, guard).await {
+            let state = &mut *sandbox.lock_turn_state().await;
+            let what = "background work whose checkpoint had failed";
+            let incident = Disturbance::UnsavedChanges { what }.judge();
+            // The sandbox's `capture_error` shows the failure.
+            let _ = sandbox.mask_next_restore(&host, state, incident).await;
+        }
+    }
+}
+
 async fn wait_until_due(sandbox: &Sandbox, lull: Duration) -> TurnGuard<'_> {
     loop {
         sandbox.order().wait_for_lull(lull).await;
@@ -61,8 +90,7 @@ async fn wait_until_due(sandbox: &Sandbox, lull: Duration) -> TurnGuard<'_> {
         if !is_due(sandbox, &mut *sandbox.lock_turn_state().await).await {
             continue;
         }
-        sandbox.wait_for_writes().await;
-        let mut guard = sandbox.begin_turn_for(Occasion::Interval).await;
+        let mut guard = sandbox.begin_own_turn().await;
         if is_due(sandbox, &mut guard).await {
             return guard;
         }
@@ -71,17 +99,16 @@ async fn wait_until_due(sandbox: &Sandbox, lull: Duration) -> TurnGuard<'_> {
 
 /// Returns whether a process may have run since the last turn, and no command looks after that.
 async fn is_due(sandbox: &Sandbox, state: &mut TurnState) -> bool {
-    if state.find_unsaved_pause().is_some() {
-        return true;
-    }
+    state.find_unsaved_pause().is_some()
+        || (!has_command(sandbox) && has_unsaved_activity(sandbox, state).await)
+}
+
+async fn has_unsaved_activity(sandbox: &Sandbox, state: &mut TurnState) -> bool {
     // Processes that no checkpoint has may have written files and ended since.
     let had_processes = state.has_process_image() || sandbox.info().lacks_processes.is_some();
     let Ok(running) = sandbox.active_here(state) else {
         return false;
     };
-    if has_command(sandbox) {
-        return false;
-    }
     // The file tool only reads, or ends with a turn of its own. One before that has half a file.
     let is_tool = |pid| sandbox.file_tools().contains(pid);
     match running.capturer.read_activity(&is_tool).await {
@@ -111,6 +138,7 @@ async fn take_checkpoint(host: &Arc<HostContext>, sandbox: &Sandbox, guard: Turn
     let priority = Priority::new(Urgency::Bulk);
     let turn = FinishedCommand {
         priority: priority.clone(),
+        is_unasked: true,
         // If the dump fails, files alone must not replace a checkpoint that has processes.
         must_commit: !state.has_process_image(),
         ..FinishedCommand::new(generate_key("idle"), "(idle)".into())

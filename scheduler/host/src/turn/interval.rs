@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use tidepool_basics::tasks;
 use tidepool_scheduler_core::engine::{Urgency, choose_interval};
-use tidepool_scheduler_core::turn::Occasion;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -48,8 +47,7 @@ async fn repeat_checkpoints(
         let interval = every.unwrap_or_else(|| choose_interval(frozen));
         let due = async {
             sandbox.order().wait_for_lull(interval).await;
-            sandbox.wait_for_writes().await;
-            sandbox.begin_turn_for(Occasion::Interval).await
+            sandbox.begin_own_turn().await
         };
         let Some(TurnGuard {
             mut state,
@@ -70,7 +68,7 @@ async fn repeat_checkpoints(
         }
         let mut request = FinishedCommand::new(generate_key("interval"), "(interval)".into());
         let priority = Priority::new(Urgency::Bulk);
-        request.priority = priority.clone();
+        (request.priority, request.is_unasked) = (priority.clone(), true);
         let since = Instant::now();
         // When the command ends, this checkpoint goes on and becomes urgent: the command's own turn
         // waits for it.

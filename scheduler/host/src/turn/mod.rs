@@ -3,9 +3,11 @@
 //! [`Turns::end_turn`] runs the steps. The instance's capturer observes, captures and remembers.
 //! [`control`] decides by the rules in `scheduler/core`, and [`record`] and [`commit`] follow.
 //! [`interval`] ends turns while a long command runs, and [`idle`] while none does.
+//! [`background`] finds the work that has ended meanwhile.
 //! [`deferred`] puts the checkpoint after the result. [`space`] makes turns wait for a collection.
 //! The other callers are `operations/` and `agent/`.
 
+mod background;
 mod change;
 pub(crate) mod command;
 pub(crate) mod commit;
@@ -19,7 +21,7 @@ mod pause;
 pub(crate) mod record;
 mod space;
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::TurnInfo;
@@ -32,6 +34,7 @@ use crate::context::HostContext;
 use crate::engine::Priority;
 use crate::error::{HostError, Obstacle, Result};
 use crate::sandbox::hooks::{Hook, run_hook};
+use crate::sandbox::lost_time::estimate_saving;
 use crate::sandbox::order::Boundary;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::store::output::CommandOutput;
@@ -45,6 +48,10 @@ use crate::turn::space::{free_space_for_turn, note_refusal, slow_down_writer};
 
 /// How often a turn is captured again after it has met an [`Obstacle`].
 const SECOND_ATTEMPTS: usize = 3;
+/// The times of files may lag behind the wall clock by one tick.
+const TICK: Duration = Duration::from_millis(10);
+/// A commit that waits this much too long shows that the store has slowed the capture down too.
+const SLOW_COMMIT: Duration = Duration::from_millis(200);
 
 /// Takes and commits the turns of one sandbox.
 #[derive(Clone, Copy)]
@@ -106,6 +113,7 @@ impl Turns<'_> {
                 turn.evidence.lacks_processes().map(String::from);
         }
         self.sandbox.publish(state);
+        self.sandbox.turn_ended.notify_one();
         if let Ok(turn) = &ended {
             if state.has_process_image() || turn.evidence.lacks_processes().is_some() {
                 self.sandbox.log_keeper.save_soon();
@@ -172,11 +180,13 @@ impl Turns<'_> {
             untouched: ending.choose_for_untouched(command),
         };
         let capture = running.capturer.capture(&request).await;
+        for queued in command.priority.take_queued_times() {
+            self.sandbox.lost_time.lock().note_stall(queued);
+        }
         let calls = ending.calls.map_or_else(Vec::new, |own| own.list_names());
         let ledger = hold.map(|hold| hold.mark.clone()).unwrap_or_default();
         let output = command.output.clone();
-        let (mut capture, result, uploaded) =
-            finish_upload(self.host, upload, capture, output).await?;
+        let (mut capture, result, uploaded) = self.finish_upload(upload, capture, output).await?;
         running.capturer.allow_commit(&capture).await?;
         running.instance.retry_memory_limit().await;
         // Nobody reads the turn of an interval: the end of its command tells of these calls.
@@ -210,7 +220,14 @@ impl Turns<'_> {
             divergence: state.untold_divergence.as_deref(),
             capture: &capture,
         };
+        let chunks = uploaded.names.len();
         let committed = turn.commit(self.host, command, result, uploaded).await?;
+        if committed.delay >= SLOW_COMMIT {
+            let saving = estimate_saving(committed.info.stats.captured_bytes, chunks);
+            let ordinary = saving + capture.frozen_for;
+            self.sandbox
+                .note_stall(end.at.elapsed().saturating_sub(ordinary));
+        }
 
         if capture.dumped {
             running.jobs.mark_dumped();
@@ -219,6 +236,9 @@ impl Turns<'_> {
         }
         self.sandbox.order().set_kept_dump(capture.kept_dump_at);
         running.capturer.remember(committed.ignored_chunks).await?;
+        let work = running.capturer.take_captured_work();
+        let changed_from_ms = find_capture_instant(&capture, end);
+        (running.unsaved_work).note_capture(work, !command.is_unasked, changed_from_ms);
         if let Some(proxy) = &running.proxy {
             proxy.journal.set_unseen_from(unseen_from);
         }
@@ -231,6 +251,31 @@ impl Turns<'_> {
             state.previous = Some((checkpoint.id, checkpoint.manifest));
         }
         Ok(committed.info)
+    }
+
+    /// Adds the command's output to the upload of a capture, and waits until all of it is durable.
+    async fn finish_upload(
+        self,
+        upload: Upload,
+        capture: Result<Capture>,
+        output: Option<CommandOutput>,
+    ) -> Result<(Capture, Option<ExecResult>, Uploaded)> {
+        let mut wait = self.sandbox.begin_store_wait();
+        let result = match output.filter(|_| capture.is_ok()) {
+            Some(output) => {
+                wait.allow(estimate_saving(
+                    output.stdout.end() + output.stderr.end(),
+                    0,
+                ));
+                Some(output.journal(&self.host.store.key, &upload).await)
+            }
+            None => None,
+        };
+        // Check the upload first: a failed send also fails the capture, but only the upload has the
+        // cause.
+        let uploaded = upload.finish().await?;
+        wait.allow(estimate_saving(uploaded.sent.bytes, uploaded.names.len()));
+        Ok((capture?, result.transpose()?, uploaded))
     }
 
     /// Opens an upload that takes no more than the sandbox's share of a nearly full disk.
@@ -257,6 +302,7 @@ impl Turns<'_> {
         if !state.stale {
             return Ok(());
         }
+        let _wait = self.sandbox.begin_store_wait();
         if let Some((checkpoint, manifest, turn)) = self.host.store.head(self.sandbox.id).await? {
             state.previous = Some((checkpoint, manifest));
             state.turn = turn;
@@ -273,19 +319,12 @@ fn find_obstacle(ended: &Result<TurnInfo>, state: &TurnState) -> Option<Obstacle
     ended.as_ref().err()?.obstacle.filter(|_| has_no_agent)
 }
 
-/// Adds the command's output to the upload of a capture, and waits until all of it is durable.
-async fn finish_upload(
-    host: &HostContext,
-    upload: Upload,
-    capture: Result<Capture>,
-    output: Option<CommandOutput>,
-) -> Result<(Capture, Option<ExecResult>, Uploaded)> {
-    let result = match output.filter(|_| capture.is_ok()) {
-        Some(output) => Some(output.journal(&host.store.key, &upload).await),
-        None => None,
+/// Returns a time before all changes of files that a capture lacks.
+fn find_capture_instant(capture: &Capture, end: EndOfCommand) -> u64 {
+    // Nothing changes during a freeze, so the command's own last writes lie before its middle.
+    let instant = match capture.frozen_for {
+        Duration::ZERO => Duration::ZERO,
+        frozen => (capture.captured_at - end.at).saturating_sub(frozen / 2),
     };
-    // Check the upload first: a failed send also fails the capture, but only the upload has the
-    // cause.
-    let uploaded = upload.finish().await?;
-    Ok((capture?, result.transpose()?, uploaded))
+    (end.ms + instant.as_millis() as u64).saturating_sub(TICK.as_millis() as u64)
 }

@@ -276,6 +276,7 @@ impl NewTurn<'_> {
             },
         };
         self.page.add_to(&mut record);
+        (self.sandbox.lost_time.lock()).add_to(&mut record.evidence, record.ended_ms);
         Ok(record)
     }
 

@@ -224,5 +224,6 @@ fn hand_over(
         programs_at_risk: None,
         random_risk: None,
         start_time_users: None,
+        next_wake: Default::default(),
     }
 }

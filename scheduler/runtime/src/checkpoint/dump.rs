@@ -185,7 +185,7 @@ fn continue_dumped_calls(target: &CriuTarget) -> io::Result<()> {
         .list_processes(cgroup)
         .map_err(io::Error::other)?;
     if pids.len() == 1 {
-        return Ok(());
+        return calls::save(&calls::StoppedCalls::of_rest(), &target.images);
     }
     run_on_own_thread(|| {
         with_stopped_threads(target, |stopped| {

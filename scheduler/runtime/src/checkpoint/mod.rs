@@ -29,7 +29,9 @@ pub(crate) use repairs::files::open_files::read_warning as read_identity_warning
 pub use repairs::files::shared_volumes::PreparedVolumes;
 pub(crate) use repairs::files::shared_volumes::{VolumeUser, find_volumes, save_volumes};
 pub use repairs::processes::calls::use_wait_reader;
-pub(crate) use repairs::processes::calls::{take_cut_calls, thaw_sandbox};
+pub(crate) use repairs::processes::calls::{
+    note_next_wake, read_next_wake, take_cut_calls, thaw_sandbox,
+};
 pub(crate) use repairs::processes::programs_at_risk::{
     note_risks, read_random_risk, read_risks, read_start_time_users,
 };

@@ -22,6 +22,8 @@ pub struct RestoreWarnings {
     pub random_risk: Option<String>,
     /// The restored programs that depend on the start times of processes.
     pub start_time_users: Option<String>,
+    /// The time from the dump until the first of its threads runs by itself; zero if unknown.
+    pub next_wake: Duration,
 }
 
 impl Containers {
@@ -89,6 +91,7 @@ impl Containers {
                     .resources
                     .cgroups
                     .list_processes(&target.record.cgroup)?;
+                checkpoint::note_next_wake(&target.images, &target.bundle);
                 checkpoint::note_risks(&pids, &target.images, &target.bundle)
                     .context(|| "cannot note the programs at risk".into())?;
                 narrow_limits(&this.resources, &target.record, &spec)
@@ -108,6 +111,7 @@ impl Containers {
             programs_at_risk: checkpoint::read_risks(&bundle),
             random_risk: checkpoint::read_random_risk(&bundle),
             start_time_users: checkpoint::read_start_time_users(&bundle),
+            next_wake: checkpoint::read_next_wake(&bundle),
         }
     }
 

@@ -336,11 +336,16 @@ impl Cgroups {
 
     /// Limits the CPU time of a cgroup, in thousandths of a CPU.
     pub(crate) fn set_cpu_limit(&self, cgroup: &str, millis: u32) -> Result<()> {
-        // Version 1 refuses a quota above that of a parent, and such a limit would never apply.
+        // Version 1 refuses a quota above that of a parent. Such a limit never applies, and only
+        // tells `cpu_waits.rs` on how many CPUs the sandbox may count.
         let cpus = std::thread::available_parallelism().map_or(usize::MAX, usize::from);
-        if millis as usize / 1000 >= cpus {
-            return Ok(());
+        match self.write_cpu_quota(cgroup, millis) {
+            Err(_) if millis as usize / 1000 >= cpus => Ok(()),
+            written => written,
         }
+    }
+
+    fn write_cpu_quota(&self, cgroup: &str, millis: u32) -> Result<()> {
         // Microseconds in each period of 100 ms, which is the default of both versions.
         let quota = (u64::from(millis) * 100).to_string();
         let dirs = self.find_dirs(cgroup).into_iter();

@@ -28,6 +28,25 @@ pub(super) struct Sample {
     pub(super) wanted_cpus: f64,
 }
 
+impl Sample {
+    /// Estimates the time for which the sandbox has wanted CPUs in vain.
+    pub(super) fn measure_wait(self) -> Duration {
+        if self.wanted_cpus <= 0.0 {
+            return Duration::ZERO;
+        }
+        let served = self.used.div_duration_f64(self.elapsed) / self.wanted_cpus;
+        (self.elapsed.min(LONGEST_SAMPLE)).mul_f64(1.0 - served.min(1.0))
+    }
+}
+
+/// A sandbox's wait for CPUs since the last sample.
+#[derive(Debug, Default)]
+pub struct CpuWait {
+    pub waited: Duration,
+    /// Set if the waits mask by their own rule.
+    pub incident: Option<Incident>,
+}
+
 /// The newest stretch of time in which a sandbox has waited for more than the allowed share.
 #[derive(Debug, Default)]
 pub(super) struct CpuWaits {
@@ -36,12 +55,18 @@ pub(super) struct CpuWaits {
     rested: Duration,
     /// The kernel's count of the time in which all its threads on a CPU have waited.
     pressure: Option<Duration>,
+    last_pressure: Option<Duration>,
 }
 
 impl CpuWaits {
     /// Returns whether a stretch has begun, so that the sandbox must be sampled although it rests.
     pub(super) fn is_waiting(&self) -> bool {
         !self.runnable.is_zero()
+    }
+
+    /// Returns the kernel's count of waits during the last sample, if it has one.
+    pub(super) fn read_last_pressure(&self) -> Option<Duration> {
+        self.last_pressure
     }
 
     /// Reads the CPUs that a cgroup wants now, unless it has hardly waited for the time `elapsed`.
@@ -54,6 +79,7 @@ impl CpuWaits {
     ) -> f64 {
         let before = std::mem::replace(&mut self.pressure, cgroups.read_cpu_pressure(cgroup));
         let pressure = (self.pressure.zip(before)).and_then(|(now, then)| now.checked_sub(then));
+        self.last_pressure = pressure;
         let is_calm = pressure.is_some_and(|time| time < elapsed.mul_f64(LEAST_PRESSURE));
         if is_calm && !self.is_waiting() {
             return 0.0;

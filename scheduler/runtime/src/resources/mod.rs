@@ -1,11 +1,12 @@
 //! The parts of the host that every sandbox holds, whichever way it runs: a record, ids, a cgroup
 //! and a network. `Containers` and `Vms` claim them from [`Resources`].
 
+pub(crate) mod blocked_threads;
 pub(crate) mod cgroup;
 pub(crate) mod cgroup_move;
 pub(crate) mod claims;
 mod cpu_counter;
-mod cpu_waits;
+pub(crate) mod cpu_waits;
 pub(crate) mod destroy;
 pub(crate) mod helper_cgroup;
 pub(crate) mod id_range;

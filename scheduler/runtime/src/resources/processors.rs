@@ -7,12 +7,11 @@
 use super::Resources;
 use super::cgroup::Cgroups;
 use super::cpu_counter::CpuCounter;
-use super::cpu_waits::{CpuWaits, Sample};
+use super::cpu_waits::{CpuWait, CpuWaits, Sample};
 use crate::config::SandboxName;
 use crate::error::Result;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-use tidepool_proto::api::Incident;
 use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 
 /// A sandbox may use one processor for this part of the time without becoming busy.
@@ -54,8 +53,8 @@ struct Share {
     /// The time since it has last had an excess.
     rested: Duration,
     waits: CpuWaits,
-    /// A wait that masks, until it is taken.
-    incident: Option<Incident>,
+    /// The wait of the last sample, until it is taken.
+    wait: Option<CpuWait>,
 }
 
 impl ProcessorShares {
@@ -95,10 +94,10 @@ impl ProcessorShares {
         Ok(())
     }
 
-    /// Takes the waits for CPUs that mask their sandboxes.
-    pub fn take_incidents(&mut self) -> Vec<(SandboxName, Incident)> {
+    /// Takes the waits for CPUs that the last update has found.
+    pub fn take_waits(&mut self) -> Vec<(SandboxName, CpuWait)> {
         let take = |(name, share): (&SandboxName, &mut Share)| {
-            share.incident.take().map(|new| (name.clone(), new))
+            share.wait.take().map(|new| (name.clone(), new))
         };
         self.shares.iter_mut().filter_map(take).collect()
     }
@@ -161,7 +160,12 @@ impl Share {
                 used: new,
                 wanted_cpus: self.waits.read_demand(cgroups, &self.cgroup, elapsed),
             };
-            self.incident = self.waits.add_sample(sample, max_wait_percent);
+            // A thread that has just woken has not waited for the whole sample.
+            let most = self.waits.read_last_pressure().unwrap_or(Duration::MAX);
+            let waited = sample.measure_wait().min(most);
+            let incident = self.waits.add_sample(sample, max_wait_percent);
+            let has_waited = !waited.is_zero() || incident.is_some();
+            self.wait = has_waited.then_some(CpuWait { waited, incident });
         }
         let Some(weight) = self.count_use(used, elapsed) else {
             if !self.waits.is_waiting() {

@@ -133,8 +133,11 @@ fn log_change(context: &Arc<NodeContext>, fleet: &Fleet, done: op::Op) {
     {
         tracing::info!(host = %host.name, "a host {news}");
         let message = format!("host {} {news}", host.name);
+        // The next host of each sandbox counts the lost time from the last renewal.
+        let silence = (context.leases.lock()).measure_silence(host, context.clock.now());
+        let silent_ms = (kind == "host.lost").then_some(silence.as_millis());
         let event = NewEvent::new(kind, message).on_host(&host.name);
-        context.log_event(&domain, event);
+        context.log_event(&domain, event.with_optional("silent_ms", silent_ms));
     }
 }
 

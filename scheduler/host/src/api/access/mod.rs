@@ -17,7 +17,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use percent_encoding::percent_decode_str;
-use tidepool_host_client::{FORWARDED, TEAM, TOKEN, TOKEN_ID};
+use tidepool_host_client::{FORWARDED, TEAM, TOKEN, TOKEN_ID, WAITED};
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::teams::TokenInfo;
 use tidepool_proto::teams::{Token, qualify};
@@ -80,6 +80,8 @@ async fn admit(
     }
     request.headers_mut().remove(FORWARDED);
     if member.is_read_only() {
+        // It could mask a sandbox.
+        request.headers_mut().remove(WAITED);
         (request.headers_mut()).insert(NO_WAKE, HeaderValue::from_static("1"));
     }
     requests::qualify_path(request, rule, &team.name)?;

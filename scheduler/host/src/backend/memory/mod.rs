@@ -70,6 +70,7 @@ impl MemoryBackend {
             programs_at_risk: None,
             random_risk: None,
             start_time_users: None,
+            next_wake: Default::default(),
         })
     }
 }

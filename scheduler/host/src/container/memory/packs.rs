@@ -25,6 +25,7 @@ use crate::container::memory::pack_feed::Feed;
 use crate::container::memory::pack_order::EarlierCheckpoint;
 use crate::disks::free_space::{DiskSpace, Promise};
 use crate::error::{Context, HostError, Result};
+use crate::store::fetch_waits::Fetched;
 use crate::store::first_reads::{FirstReads, Subject};
 use crate::store::transfer::{Fetcher, Store, source_error};
 
@@ -210,6 +211,15 @@ impl PackCache {
             // After a failure, the server asks again.
             self.begin_fetch(&[name]);
             self.note_asked(name);
+            let (this, wait) = (self.clone(), self.store.fetch_waits.begin(Fetched::Memory));
+            // The pack may be on its way in a batch of the background.
+            tasks::spawn(async move {
+                tokio::time::sleep(RETRY_PAUSE).await;
+                while this.begun.lock().contains(&name) {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                drop(wait);
+            });
         }
     }
 
@@ -318,6 +328,7 @@ impl PackClaim {
     pub(crate) fn open_slots(&self) -> Option<SlotChannel> {
         let cache = self.cache.clone();
         let fetch = move |name, needs_file| {
+            let _wait = cache.store.fetch_waits.begin(Fetched::Memory);
             cache.note_asked(name);
             let mut source = cache.source();
             let packs = match needs_file {

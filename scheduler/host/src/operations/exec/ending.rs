@@ -81,7 +81,16 @@ impl EndedCommand {
         if let Some(next) = sandbox.joined_epochs.find_successor(&self.copy, &guard) {
             self.copy = next;
         }
-        let turn = self.commit_result(&mut guard, output).await;
+        sandbox.note_wait(&self.host, ended_at.elapsed());
+        let mut turn = self.commit_result(&mut guard, output).await;
+        sandbox.note_wait(&self.host, ended_at.elapsed());
+        // The record was written before its commit could be slow.
+        if let Ok(turn) = &mut turn
+            && let Some(late) = guard.list_unreported().find(IncidentKind::TimeLost)
+        {
+            turn.mask.add_to_mask([late]);
+            turn.add_incident(late.clone());
+        }
         self.sandbox.metrics().count_delay(ended_at.elapsed());
         if !turn.as_ref().is_ok_and(|turn| turn.checkpoint_follows) {
             drop(guard);
@@ -207,6 +216,7 @@ impl EndedCommand {
         if output.has_gap() && !self.request.background {
             found.push(Disturbance::LostOutput.judge());
         }
+        let limit = self.host.config.limit_lost_time();
         let (mut frozen_ms, mut is_init_old) = (troubles.frozen_ms, false);
         if self.may_have_been_frozen() && self.sandbox.state() != SandboxState::Paused {
             let (init, key) = (&self.copy.init, &self.request.key);
@@ -215,15 +225,15 @@ impl EndedCommand {
                 frozen_ms = frozen_ms.max(sum_ms.ok().filter(|ms| *ms > 0));
                 is_init_old = matches!(hold_ms, Err(SandboxError::Refused { .. }));
                 let hold = Duration::from_millis(hold_ms.unwrap_or(0));
-                let by_host = Disturbance::Freeze(hold.saturating_sub(self.client_wait));
+                let time = hold.saturating_sub(self.client_wait);
+                let by_host = Disturbance::Freeze { time, limit };
                 found.extend(Some(by_host.judge()).filter(|own| own.masked));
             }
         }
         // An init of 0.6 knows only the sum of a job's freezes.
-        let describe = if is_init_old {
-            Disturbance::Freeze
-        } else {
-            Disturbance::FreezesOfCommand
+        let describe = |time| match is_init_old {
+            true => Disturbance::Freeze { time, limit },
+            false => Disturbance::FreezesOfCommand(time),
         };
         found.extend(frozen_ms.map(|ms| describe(Duration::from_millis(ms)).judge()));
         found

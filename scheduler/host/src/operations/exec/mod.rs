@@ -150,6 +150,7 @@ impl Exec {
         if self.request.follow && self.request.argv.is_empty() {
             return self.follow_ended().await;
         }
+        let start = sandbox.begin_client_wait(host);
         let mut using = Some(use_sandbox(host, sandbox).await?);
         let _shown = self.show_command().await?;
         self.catch_up_on_checkpoint().await;
@@ -159,9 +160,12 @@ impl Exec {
             let (epoch, newest) = (sandbox.info().epoch, sandbox.guess_head().turn);
             let skips_journal = std::mem::take(&mut may_skip_journal)
                 && host.store.rules_out_key(sandbox.id, epoch, newest, key);
+            let wait = sandbox.begin_store_wait();
             if !skips_journal && let Some(turn) = host.store.find_turn(sandbox.id, key).await? {
+                drop((wait, start));
                 return self.replay(turn).await;
             }
+            drop(wait);
             let state = self.lock_to_start().await?;
             if skips_journal && state.running.is_none() {
                 continue;
@@ -175,6 +179,7 @@ impl Exec {
         let (started_ms, turn_before) = (now_ms(), state.turn);
         let calls_before = sandbox.sent_calls.count_sent();
         let (copy, job) = self.start_job(state).await?;
+        drop(start);
         let is_new = matches!(&job, StartedJob::Runs(job) if job.new);
         let output = match job {
             StartedJob::Runs(job) => tokio::select! {
@@ -294,6 +299,10 @@ impl Exec {
         }
         let copy = SandboxCopy::of(running).enter(service);
         let is_new = !running.jobs.contains(key);
+        if running.jobs.is_inherited(key) && !self.request.background {
+            // Its client has waited since before this instance or daemon, and may not say so.
+            sandbox.note_wait(host, Duration::MAX);
+        }
         self.update_command(|command| command.has_new_job = is_new);
         let variables = Vec::from_iter(running.egress.iter().flat_map(|e| e.list_variables()));
         let resume_key = self.derive_resume_key();
@@ -651,6 +660,8 @@ impl Exec {
             started_ms: now_ms(),
             is_interactive: self.request.is_interactive(),
             holds_up_moves: holds_up_moves(&self.request),
+            is_background: self.request.background,
+            forbids_checkpoints: self.request.checkpoint_every_ms == Some(0),
             has_input: self.request.stdin || self.request.tty.is_some(),
             client: self.tx.downgrade(),
             has_new_job: false,

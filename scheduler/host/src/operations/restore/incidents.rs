@@ -1,7 +1,5 @@
 //! Finds the incidents of a restore, and hands them to the new instance.
 
-use std::time::Duration;
-
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::{Incident, Incidents};
 use tidepool_proto::mask::Disturbance;
@@ -11,8 +9,8 @@ use tidepool_scheduler_core::incident_book::IncidentBook;
 
 use super::{Restore, Target};
 use crate::clock::now_ms;
+use crate::sandbox::TurnState;
 use crate::sandbox::record::SandboxRecord;
-use crate::sandbox::{RunningSandbox, TurnState};
 use crate::store::checkpoint_notes::CheckpointNotes;
 
 /// The reason for a restore.
@@ -50,6 +48,9 @@ impl Restore<'_> {
             certain.extend(list_side_effects(None, notes));
         }
         certain.extend(self.list_losses(target));
+        if let Some(newest) = newest.filter(|_| target.is_newest && self.follows_loss()) {
+            certain.extend(record.find_unsaved(newest));
+        }
         book.note_all(certain.into_iter().filter(|own| own.masked).collect());
         book
     }
@@ -71,19 +72,11 @@ impl Restore<'_> {
         }
         let planned_end = newest.filter(|turn| turn.evidence.has_note(&TurnNote::LastOfInstance));
         let mut new = Incidents::default();
-        if target.is_newest {
-            if let Some(last) = planned_end.filter(|_| !running.local.paused) {
-                let stopped = Duration::from_millis(now_ms().saturating_sub(last.started_ms));
-                // A sleep, and a stop that its user ends, count as a pause.
-                let is_pause = is_asleep || !self.is_unattended();
-                let freeze = count_stop(running, stopped, is_pause).await;
-                // Before a setback, the sandbox may have run for long without a further turn.
-                let has_stood = !matches!(self.occasion, Occasion::Setback(_));
-                new.extend(
-                    freeze.filter(|_| has_stood && target.plan.manifest.processes.is_some()),
-                );
-            }
+        if let Some(newest) = newest.filter(|_| target.is_newest) {
+            new.extend(self.count_gap(running, target, newest, is_asleep).await);
+            new.extend(record.find_unsaved(newest).filter(|_| self.follows_loss()));
         } else {
+            self.sandbox.lost_time.lock().begin_anew(now_ms());
             new.extend(running.book.lock().list_unreported());
         }
         match &self.occasion {
@@ -128,23 +121,6 @@ impl Restore<'_> {
         }
         losses
     }
-}
-
-/// Counts the time between a planned end and this start. Returns it as a freeze if it masks.
-async fn count_stop(
-    running: &mut RunningSandbox,
-    stopped: Duration,
-    is_pause: bool,
-) -> Option<Incident> {
-    let stopped_ms = stopped.as_millis() as u64;
-    if is_pause {
-        if !running.jobs.is_empty() {
-            running.count_pause(stopped_ms).await;
-        }
-        return None;
-    }
-    running.jobs.note_freeze(stopped_ms);
-    Some(Disturbance::Freeze(stopped).judge()).filter(|freeze| freeze.masked)
 }
 
 /// Lists the changes that no restore of these processes can avoid.

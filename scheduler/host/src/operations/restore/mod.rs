@@ -5,6 +5,7 @@
 //! and ends only when the new one runs. The restore takes a new epoch before it starts anything,
 //! so that the old one can no longer commit.
 
+mod gap;
 pub(crate) mod incidents;
 mod replacement;
 mod revival;

@@ -66,6 +66,7 @@ impl Restore<'_> {
         follow_restore(host, sandbox, state, kind).await;
         host.publish_running(sandbox, state).await;
         sandbox.notices.lock().capture_error = None;
+        sandbox.absence.lock().has_run_here = true;
         sandbox.notices.lock().processes_lost = target.plan.notes.lacks_processes.clone();
         if target.plan.notes.lacks_processes.is_some() {
             METRICS.restores_without_processes.inc();
@@ -152,6 +153,8 @@ impl Restore<'_> {
         state.previous = Some((target.checkpoint, target.stored.clone()));
         self.note_incidents(state, target, newest_turn, &record)
             .await;
+        // The next restore could not tell how long this gap was.
+        let has_lost_time = sandbox.collect_lost_time(host, state).is_some();
         // A rollback also undoes the turns that have changed nothing: their keys have to know.
         let undoes_turns = !target.is_newest && state.turn > target.stored.turn;
         let goes_back = undoes_turns || head.is_none_or(|(id, _, _)| id != target.checkpoint);
@@ -160,7 +163,7 @@ impl Restore<'_> {
             .await?;
         // Without a further turn, the store would take a running snapshot for an unused one.
         let is_snapshot = UsageKind::of_gateway_name(&record.name).is_some();
-        if goes_back || drops_command || is_snapshot || !target.key.is_empty() {
+        if goes_back || drops_command || is_snapshot || has_lost_time || !target.key.is_empty() {
             self.record_restore(state, target, newest_turn).await?;
         }
         if target.plan.notes.lacks_processes.is_some() {
@@ -246,7 +249,7 @@ impl Restore<'_> {
         };
         let command = format!("{RESTORED}{})", checkpoint.short());
         let mut record = build_host_record(turn, &key, command, Verdict::Clean, checkpoint);
-        state.add_page(&mut record, None);
+        self.sandbox.add_page(state, &mut record, None);
         if target.is_newest {
             let newest = match known.filter(|known| known.turn == state.turn) {
                 Some(known) => Some(known.clone()),
@@ -286,7 +289,7 @@ impl Restore<'_> {
                 own: Incidents::from_iter(describe_lost_processes(&target.plan.notes)),
                 ..CommandEnd::default()
             };
-            state.add_page(&mut record, Some(&end));
+            self.sandbox.add_page(state, &mut record, Some(&end));
             self.sandbox
                 .turns(self.host)
                 .commit_record(state, &record)

@@ -23,6 +23,6 @@ mod unreachable;
 
 pub(crate) use sandbox::continue_calls;
 pub(crate) use sandbox::thaw_sandbox;
-pub(crate) use saved::{SavedCall, load, save};
+pub(crate) use saved::{SavedCall, StoppedCalls, load, note_next_wake, read_next_wake, save};
 pub(crate) use shared::take_cut_calls;
 pub use shared::use_wait_reader;

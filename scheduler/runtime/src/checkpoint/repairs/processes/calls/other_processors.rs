@@ -1,6 +1,6 @@
 //! Stands in for `sandbox` where the host does not know the registers.
 
-use super::saved::SavedCall;
+use super::saved::{SavedCall, StoppedCalls};
 use super::shared::report_cut_call;
 use crate::checkpoint::frozen::ptrace::StoppedThreads;
 use crate::error::Result;
@@ -15,7 +15,7 @@ pub(crate) fn continue_calls(
     _: &StoppedThreads,
     _: &[i32],
     _: Option<&[SavedCall]>,
-) -> Vec<SavedCall> {
+) -> StoppedCalls {
     report_cut_call(cgroup, "any blocked call: the host is no x86-64".into());
-    Vec::new()
+    StoppedCalls::default()
 }

@@ -1,8 +1,8 @@
 //! Goes through the threads of a sandbox, and lets their interrupted calls go on.
 
-use super::call::{Family, INTERRUPTED, NO_RESULT_YET};
+use super::call::{Family, INTERRUPTED, NO_RESULT_YET, RESTART, RESTART_FROM_BLOCK};
 use super::process::StoppedProcess;
-use super::saved::SavedCall;
+use super::saved::{SavedCall, StoppedCalls};
 use super::shared::{WAITS, report_cut_call};
 use super::thread::StoppedThread;
 use super::unreachable::{is_cut, may_be_cut_32};
@@ -15,6 +15,8 @@ use crate::processes::{find_tracer, list_threads, read_lossy, read_task_state};
 use crate::resources::cgroup::Cgroups;
 use std::collections::HashMap;
 use std::path::Path;
+use std::time::Duration;
+use tidepool_inspector::ThreadWait;
 
 const TRACED: &str = "a debugger traces it";
 
@@ -46,7 +48,7 @@ pub(crate) fn continue_calls(
     stopped: &StoppedThreads,
     pids: &[i32],
     dumped: Option<&[SavedCall]>,
-) -> Vec<SavedCall> {
+) -> StoppedCalls {
     let dumped: Option<HashMap<_, _>> = dumped.map(|calls| {
         calls
             .iter()
@@ -58,15 +60,17 @@ pub(crate) fn continue_calls(
         .filter_map(|pid| Some((*pid, StoppedProcess::read(*pid)?)));
     // Init repeats its calls by itself.
     let (inits, others): (Vec<_>, Vec<_>) = processes.partition(|(_, p)| p.pid == INIT_PID);
-    let (Some(&(init, _)), mut calls) = (inits.first(), Vec::new()) else {
-        return Vec::new();
+    let Some(&(init, _)) = inits.first() else {
+        return StoppedCalls::default();
     };
+    let mut found = StoppedCalls::of_rest();
     for (host_pid, process) in &others {
         let report = |number, reason: &str| report_call(cgroup, process, number, reason);
         let threads = list_threads(&[*host_pid]);
         let is_traced = !threads.iter().all(|tid| stopped.contains(*tid));
         for tid in threads {
             let wait = WAITS.get().and_then(|waits| waits.take(tid as u32));
+            found.next_wake = found.next_wake.min(measure_sleep(wait.as_ref()));
             let registers = stopped.read_registers(tid).ok();
             let Some(registers) = registers.filter(|r| r.cs == CODE_64 && !is_traced) else {
                 match wait.filter(|wait| is_cut(process, tid, wait, registers.as_ref())) {
@@ -89,7 +93,7 @@ pub(crate) fn continue_calls(
                 None => thread.describe_call(),
             };
             let Some(call) = call else { continue };
-            calls.push(call);
+            found.calls.push(call);
             if let Err(error) = thread.continue_call(call)
                 && stopped.read_registers(tid).is_ok()
             {
@@ -102,7 +106,21 @@ pub(crate) fn continue_calls(
             unsafe { libc::kill(*host_pid, libc::SIGSTOP) };
         }
     }
-    calls
+    found
+}
+
+/// Returns the time until a stopped thread runs by itself. In doubt, that time is zero.
+fn measure_sleep(wait: Option<&ThreadWait>) -> Duration {
+    let is_blocked = |wait: &&ThreadWait| {
+        // CRIU rewinds a call by putting its number in place of its result.
+        let is_rewound = [wait.number, libc::SYS_restart_syscall].contains(&wait.result);
+        let is_cut = matches!(wait.result, INTERRUPTED | RESTART_FROM_BLOCK..=RESTART);
+        wait.number >= 0 && (is_cut || is_rewound)
+    };
+    let Some(wait) = wait.filter(is_blocked) else {
+        return Duration::ZERO;
+    };
+    (wait.timer_end).map_or(Duration::MAX, |end| end.saturating_sub(wait.monotonic))
 }
 
 /// Threads under a debugger run at the thaw, so their results can be read only before it.

@@ -1,0 +1,155 @@
+//! Gaps that mask a sandbox, and gaps in which it has lost nothing.
+
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use tidepool_cluster_tests::api::calls;
+use tidepool_cluster_tests::output::{id_of, stdout_of};
+use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, wait_until};
+use tidepool_proto::api::ExecRequest;
+
+use super::{list_kinds, mask_delays, read_mask, run};
+use crate::incidents::list_incidents;
+
+/// The length of each fault. A loaded machine does not lose as much by itself.
+const GAP: Duration = Duration::from_secs(12);
+const LIMIT: &str = "--mask-lost-time=10s";
+
+fn outlast_limit(since: Instant) {
+    wait_until("the fault has lasted", || since.elapsed() > GAP);
+}
+
+fn read_lost_ms(host: &TestHost, sandbox: &str) -> u64 {
+    run(host, &format!("sandbox show {sandbox}"))["lost_ms"]
+        .as_u64()
+        .unwrap()
+}
+
+#[test]
+fn failover_that_waits_for_room_masks_only_sandboxes_with_work_or_a_client() {
+    let mut fleet = Fleet::with_options(3, |_| vec![LIMIT.into()]);
+    let accept = "python3 -c 'import socket; socket.create_server((\"\", 80)).accept()'";
+    let host = fleet.host(0);
+    for (name, script) in [
+        ("works", "while sleep 3; do :; done"),
+        ("computes", "nice -n 19 sh -c 'while :; do :; done'"),
+        ("sleeps", "sleep 9999"),
+        ("serves", accept),
+        ("awaited", "true"),
+        ("abandoned", "true"),
+        ("read", "true"),
+    ] {
+        run(
+            host,
+            &format!("sandbox create {name} small --host host-2 --cpus 0.3"),
+        );
+        host.exec(name, &format!("{script} >/dev/null 2>&1 &"));
+    }
+    // A thread that is about to run counts as work.
+    wait_until("the server listens", || {
+        stdout_of(&host.exec("serves", "cat /proc/net/tcp")).contains(":0050 ")
+    });
+    host.exec(
+        "sleeps",
+        "until grep -qs nanosleep /proc/*/wchan; do :; done",
+    );
+    for name in ["host-0", "host-1"] {
+        run(host, &format!("host drain {name}"));
+    }
+    fleet.kill_machine(2);
+    let host = fleet.host(0);
+    let spawn = |line: &str| {
+        let mut command = host.command(line.split(' '));
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.spawn().unwrap()
+    };
+    let (awaited, mut abandoned) = (
+        spawn("exec awaited -- true"),
+        spawn("exec abandoned -- true"),
+    );
+    let read = std::thread::scope(|scope| {
+        let api = host.api();
+        let read = scope.spawn(move || api.ask(calls::list_jobs("read")));
+        outlast_limit(Instant::now());
+        abandoned.kill().unwrap();
+        abandoned.wait().unwrap();
+        run(host, "host drain host-1 --undo");
+        read.join().unwrap()
+    });
+    read.unwrap();
+    let awaited = CommandOutput::wait_for(awaited).json();
+    assert!(
+        list_incidents(&awaited["turn"]).contains(&"time_lost!".into()),
+        "{awaited}"
+    );
+    let show = |name: &str| run(host, &format!("sandbox show {name}"));
+    for name in ["works", "computes", "abandoned", "read"] {
+        wait_until(name, || list_kinds(&show(name)) == ["time_lost"]);
+    }
+    for name in ["sleeps", "serves"] {
+        wait_until(name, || {
+            show(name)["lost_ms"].is_u64() && show(name)["host"] == "host-1"
+        });
+        assert_eq!(read_mask(host, name), [""; 0], "{name}");
+    }
+
+    let lost_ms = read_lost_ms(host, "works");
+    assert!(lost_ms >= GAP.as_millis() as u64, "{lost_ms}");
+    run(host, "fork works fork");
+    assert_eq!(read_mask(host, "fork"), ["time_lost"]);
+    run(host, "restore works --force");
+    assert_eq!(read_mask(host, "works"), ["time_lost"]);
+    assert!(read_lost_ms(host, "works") >= lost_ms);
+    run(host, "rollback works --to @1");
+    assert_eq!(read_mask(host, "works"), [""; 0]);
+    assert!(read_lost_ms(host, "works") < lost_ms);
+}
+
+#[test]
+fn long_restart_of_a_daemon_masks_the_sandbox_whose_client_has_waited() {
+    let mut host = TestHost::with_options([LIMIT.into()]);
+    let id = id_of(&host.create("awaited"));
+    host.create("alone");
+    host.exec("alone", "while sleep 1; do :; done >/dev/null 2>&1 &");
+    let script = "touch /began; until [ -e /go ]; do sleep .1; done";
+    let argv = ["exec", "awaited", "--key=k", "--", "sh", "-c", script];
+    let client = host.command(argv).stdout(Stdio::piped()).spawn().unwrap();
+    wait_until("it runs", || host.upper_dir(&id).join("began").exists());
+    host.kill();
+    CommandOutput::wait_for(client);
+    host.touch_inside(&id, "go");
+    outlast_limit(Instant::now());
+    host.start();
+    assert_eq!(
+        list_incidents(&host.cli(argv).json()["turn"]),
+        ["time_lost!"]
+    );
+    assert_eq!(read_mask(&host, "alone"), [""; 0]);
+}
+
+#[test]
+fn wait_of_a_client_masks_by_the_option_of_the_host_and_counts_either_way() {
+    let report_wait = |host: &TestHost| {
+        host.create("a");
+        let request = ExecRequest {
+            argv: vec!["true".into()],
+            ..ExecRequest::default()
+        };
+        let call = calls::run_exec("a", &request);
+        drop(
+            host.api()
+                .ask_with("tidepool-waited", "6000", call)
+                .unwrap(),
+        );
+        assert!(read_lost_ms(host, "a") >= 6000);
+        read_mask(host, "a")
+    };
+    assert_eq!(
+        report_wait(&TestHost::with_options(mask_delays())),
+        ["time_lost"]
+    );
+    assert_eq!(
+        report_wait(&TestHost::with_options(["--mask-lost-time=1h".into()])),
+        [""; 0]
+    );
+}

@@ -1,0 +1,153 @@
+//! Measures how long a request waits for a host that can answer it. The sandbox's host learns of
+//! that time with the request, or by a mask if the request ends first. `exec.rs` and `forwarding.rs`
+//! use this. See `docs/design/119-lost-time.md`.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::http::{HeaderMap, HeaderValue};
+use tidepool_basics::tasks;
+use tidepool_host_client::{WAITED, calls};
+use tidepool_proto::api::{Incident, Incidents};
+use tidepool_proto::mask::Disturbance;
+use tidepool_proto::{ErrorKind, ErrorReason};
+
+use crate::error::{HostError, Result};
+use crate::host::Host;
+use crate::host::locator::{Location, RemoteSandbox};
+use crate::host::sandbox_ref::SandboxRef;
+use crate::operations::masks::add_to_mask;
+use crate::sandbox::lost_time::ORDINARY_WAIT;
+
+/// After so much silence, the store is asked whether the sandbox is still there.
+pub(super) const SILENCE: Duration = Duration::from_millis(1250);
+/// A longer time in a header counts as this.
+const LONGEST_WAIT: Duration = Duration::from_secs(24 * 3600);
+/// A mask waits so long for a host that runs its sandbox.
+const MASK_TIME: Duration = Duration::from_secs(3600);
+/// One try ends after this, since the sandbox's host may hang.
+const TRY_TIME: Duration = Duration::from_secs(10);
+const MASK_PAUSE: Duration = Duration::from_millis(250);
+
+/// Reads for how long a request has waited before it came here.
+pub(crate) fn read_waited(headers: &HeaderMap) -> Duration {
+    let ms = headers
+        .get(WAITED)
+        .and_then(|ms| ms.to_str().ok()?.parse().ok());
+    Duration::from_millis(ms.unwrap_or(0)).min(LONGEST_WAIT)
+}
+
+/// Dropping it after a long wait masks the sandbox.
+pub(crate) struct HeldRequest {
+    host: Arc<Host>,
+    sandbox: SandboxRef,
+    /// The start of the wait here, and the wait before. `None` while a host works on the request.
+    held: Option<(Instant, Duration)>,
+}
+
+impl HeldRequest {
+    pub(crate) fn begin(host: &Arc<Host>, sandbox: &SandboxRef, headers: &HeaderMap) -> Self {
+        Self {
+            host: host.clone(),
+            sandbox: sandbox.clone(),
+            held: Some((Instant::now(), read_waited(headers))),
+        }
+    }
+
+    pub(crate) fn measure(&self) -> Duration {
+        let measure = |(since, before): (Instant, Duration)| {
+            since.elapsed().saturating_sub(ORDINARY_WAIT) + before
+        };
+        self.held.map_or(Duration::ZERO, measure)
+    }
+
+    /// Notes that a host has the request, and counts all further waits itself.
+    pub(crate) fn end(&mut self) {
+        self.held = None;
+    }
+
+    /// Notes that the request has had no such host since `since`.
+    pub(crate) fn begin_again(&mut self, since: Instant) {
+        self.held.get_or_insert((since, Duration::ZERO));
+    }
+
+    /// Ends the wait, and writes its length into the request.
+    pub(crate) fn hand_over(&mut self, headers: &mut HeaderMap) {
+        headers.insert(WAITED, HeaderValue::from(self.measure().as_millis() as u64));
+        self.end();
+    }
+}
+
+impl Drop for HeldRequest {
+    fn drop(&mut self) {
+        let waited = self.measure();
+        if waited >= self.host.config.limit_lost_time() {
+            let incident = Disturbance::AbandonedRequest(waited).judge();
+            mask_when_running(&self.host, &self.sandbox, incident);
+        }
+    }
+}
+
+/// Masks a sandbox in the background, as soon as a host runs it.
+pub(crate) fn mask_when_running(host: &Arc<Host>, sandbox: &SandboxRef, incident: Incident) {
+    // Another sandbox may get the name meanwhile.
+    let Some(id) = sandbox.id() else { return };
+    if !host.pending_masks.lock().insert(id) {
+        return;
+    }
+    let (host, sandbox, since) = (host.clone(), SandboxRef::from(id), Instant::now());
+    tasks::spawn(async move {
+        loop {
+            let mask = mask_sandbox(&host, &sandbox, incident.clone());
+            let error = match tokio::time::timeout(TRY_TIME, mask).await {
+                Ok(Ok(_)) => break,
+                Ok(Err(error)) => error,
+                Err(_) => HostError::new(ErrorKind::Unavailable, "its host does not respond"),
+            };
+            if error.kind != ErrorKind::Unavailable || since.elapsed() > MASK_TIME {
+                tracing::warn!(%sandbox, %error, "cannot add a mask");
+                break;
+            }
+            tokio::time::sleep(MASK_PAUSE).await;
+        }
+        host.pending_masks.lock().remove(&id);
+    });
+}
+
+/// Masks a sandbox on whichever host runs it. Returns its mask.
+pub(crate) async fn mask_sandbox(
+    host: &Arc<Host>,
+    sandbox: &SandboxRef,
+    incident: Incident,
+) -> Result<Incidents> {
+    let location = host.locator().locate_sandbox(sandbox).await?;
+    match (location, &host.membership) {
+        (Location::Here(sandbox), _) => {
+            // A caller that leaves must not cut the turn short.
+            let host = host.clone();
+            tasks::spawn(async move { add_to_mask(&host, &sandbox, incident).await }).await?
+        }
+        (Location::At(remote), Some(membership)) => {
+            let call = calls::add_to_mask(&remote.id.to_string(), &incident);
+            tokio::select! {
+                mask = membership.peers.ask(remote.addr, call) => mask,
+                moved = wait_for_departure(host, &remote, SILENCE) => Err(moved),
+            }
+        }
+        (elsewhere, _) => Err(elsewhere.describe(sandbox)),
+    }
+}
+
+/// Waits until a sandbox has left the host at which it was found.
+pub(super) async fn wait_for_departure(
+    host: &Host,
+    remote: &RemoteSandbox,
+    mut pause: Duration,
+) -> HostError {
+    loop {
+        tokio::time::sleep(std::mem::replace(&mut pause, SILENCE)).await;
+        if let Ok(false) = host.locator().is_still_there(remote).await {
+            return HostError::unavailable(ErrorReason::Moved, "its host did not respond");
+        }
+    }
+}

@@ -7,18 +7,28 @@ from agents import Model, RunConfig, Runner, RunResult
 from agents.sandbox import Manifest, SandboxAgent, SandboxRunConfig
 from agents.sandbox.entries import File
 
-from tidepool import AsyncClient
+from tidepool import AsyncClient, MaskedError
 from tidepool.adapters.openai_agents import TidepoolOptions, TidepoolSandboxClient
 
 
 async def main(image: str, model: str | Model) -> RunResult:
     manifest = Manifest(entries={"question": File(content=b"6 * 7")})
-    agent = SandboxAgent(name="calculator", model=model, default_manifest=manifest)
+    agent = SandboxAgent(name="calculator", model=model)
+    prompt = "Compute the term in the file `question`."
     async with AsyncClient() as client:
+        provider = TidepoolSandboxClient(client)
         options = TidepoolOptions(image=image, raise_on_mask=True)
-        sandbox = SandboxRunConfig(client=TidepoolSandboxClient(client), options=options)
-        prompt = "Compute the term in the file `question`."
-        return await Runner.run(agent, prompt, run_config=RunConfig(sandbox=sandbox))
+        session = await provider.create(manifest=manifest, options=options)
+        try:
+            async with session:
+                config = RunConfig(sandbox=SandboxRunConfig(session=session))
+                result = await Runner.run(agent, prompt, run_config=config)
+        finally:
+            await provider.delete(session)
+    # An incident after the last call has raised no error yet.
+    if session.state.masked:
+        raise MaskedError(session.state.sandbox_id, session.state.incidents)
+    return result
 
 
 if __name__ == "__main__":

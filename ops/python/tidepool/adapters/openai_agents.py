@@ -9,6 +9,11 @@ from typing import Literal
 
 from agents.sandbox import Manifest, errors
 from agents.sandbox.session import BaseSandboxSession, SandboxSession, SandboxSessionState
+from agents.sandbox.session.pty_types import (
+    PtyExecUpdate,
+    clamp_pty_yield_time_ms,
+    resolve_pty_write_yield_time_ms,
+)
 from agents.sandbox.session.sandbox_client import BaseSandboxClient, BaseSandboxClientOptions
 from agents.sandbox.session.tar_workspace import shell_tar_exclude_args
 from agents.sandbox.snapshot import SnapshotBase, SnapshotSpec, resolve_snapshot
@@ -19,6 +24,7 @@ from .. import AsyncClient, AsyncFiles, AsyncSandbox, Incident, MaskedError, Not
 from ..forks import make_name
 from . import MAX_OUTPUT_BYTES, TTL_S, adopt_sandbox
 from .masks import Incidents, MaskKeeper
+from .openai_terminals import Terminal, Terminals
 from .turns import Durability, ModelServers, select_turn_options
 
 
@@ -58,6 +64,10 @@ class StateRecord:
         self.session.state.masked = any(incident.masked for incident in incidents)
 
 
+def name_user(user: str | User | None) -> str | None:
+    return user.name if isinstance(user, User) else user
+
+
 class TidepoolSession(BaseSandboxSession):
     state: TidepoolState
 
@@ -65,6 +75,7 @@ class TidepoolSession(BaseSandboxSession):
         self.state = state
         self.sandbox = sandbox
         self._forwarders = AsyncExitStack()
+        self._terminals = Terminals()
         error = MaskedError if state.options.raise_on_mask else None
         self._mask = MaskKeeper(StateRecord(self), error)
         self._has_final_mask = False
@@ -115,6 +126,50 @@ class TidepoolSession(BaseSandboxSession):
         async with self._mask.watch(self.sandbox):
             await self.sandbox.exec("tar -xf -", input=archive, check=True)
 
+    def supports_pty(self) -> bool:
+        """Without terminals, the SDK would kill each command at its `yield_time_ms`."""
+        return True
+
+    async def pty_exec_start(
+        self,
+        *command: str | Path,
+        timeout: float | None = None,
+        shell: bool | list[str] = True,
+        user: str | User | None = None,
+        tty: bool = False,
+        yield_time_s: float | None = None,
+        max_output_tokens: int | None = None,
+    ) -> PtyExecUpdate:
+        """As in the SDK's Docker client, `timeout` does not limit the command."""
+        argv = self._prepare_exec_command(*command, shell=shell, user=None)
+        env = await self.state.manifest.environment.resolve()
+        time_ms = clamp_pty_yield_time_ms(
+            10_000 if yield_time_s is None else int(yield_time_s * 1000)
+        )
+        async with self._mask.watch(self.sandbox):
+            terminal = Terminal(self.sandbox, argv, env=env, user=name_user(user), tty=tty)
+            number = await self._terminals.add(terminal)
+            return await self._terminals.poll(number, time_ms, max_output_tokens)
+
+    async def pty_write_stdin(
+        self,
+        *,
+        session_id: int,
+        chars: str,
+        yield_time_s: float | None = None,
+        max_output_tokens: int | None = None,
+    ) -> PtyExecUpdate:
+        time_ms = resolve_pty_write_yield_time_ms(
+            yield_time_ms=int((yield_time_s or 0) * 1000), input_empty=not chars
+        )
+        async with self._mask.watch(self.sandbox):
+            if chars:
+                await self._terminals.get(session_id).send(chars)
+            return await self._terminals.poll(session_id, time_ms, max_output_tokens)
+
+    async def pty_terminate_all(self) -> None:
+        await self._terminals.end_all()
+
     async def _exec_internal(
         self, *command: str | Path, timeout: float | None = None
     ) -> ExecResult:
@@ -160,7 +215,7 @@ class TidepoolSession(BaseSandboxSession):
         return await self._validate_remote_path_access(path, for_write=for_write)
 
     def _get_files(self, user: str | User | None) -> AsyncFiles:
-        return self.sandbox.files.as_user(user.name if isinstance(user, User) else user)
+        return self.sandbox.files.as_user(name_user(user))
 
 
 class TidepoolSandboxClient(BaseSandboxClient[TidepoolOptions]):
@@ -204,6 +259,7 @@ class TidepoolSandboxClient(BaseSandboxClient[TidepoolOptions]):
     async def delete(self, session: SandboxSession) -> SandboxSession:
         inner = session._inner
         assert isinstance(inner, TidepoolSession)
+        await inner.pty_terminate_all()
         if not inner._has_final_mask:
             await inner._record_final_mask()
         await inner.sandbox.remove(keep_checkpoints=inner.state.options.keep)

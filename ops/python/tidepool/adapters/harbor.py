@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import cached_property
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from weakref import WeakValueDictionary
 
 from harbor.environments.base import BaseEnvironment, ExecResult
@@ -33,8 +33,9 @@ from .. import (
 from ..egress import EgressPolicy
 from ..forks import make_name
 from ..incidents import parse_incidents
-from ..records import Json
-from . import MAX_OUTPUT_BYTES, TTL_S, describe_incidents
+from ..output import collect_result
+from ..records import ExecEvent, Json, Output
+from . import CANNOT_START, MAX_OUTPUT_BYTES, TTL_S, describe_incidents, outlive_time_limit
 from .harbor_compose import ComposeTask, read_task
 from .masks import Incidents, MaskKeeper
 from .service import inherit_healthcheck, wait_until_healthy
@@ -47,6 +48,11 @@ _build_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 def translate_policy(policy: NetworkPolicy) -> EgressPolicy:
     is_public = policy.network_mode == NetworkMode.PUBLIC
     return {"allow": policy.allowed_hosts, "allow_others": is_public}
+
+
+async def join_streams(events: AsyncIterator[ExecEvent]) -> AsyncIterator[ExecEvent]:
+    async for event in events:
+        yield Output("stdout", event.data) if isinstance(event, Output) else event
 
 
 class RuntimeRequestError(MaskedError):
@@ -272,9 +278,7 @@ class TidepoolEnvironment(BaseEnvironment):
         user: str | int | None = None,
     ) -> ExecResult:
         options = {"cwd": cwd, "env": self._merge_env(env)}
-        return await self._run(
-            ["bash", "-c", command], timeout_sec, self._resolve_user(user), options
-        )
+        return await self._run("bash", command, timeout_sec, self._resolve_user(user), options)
 
     async def service_exec(
         self,
@@ -290,35 +294,40 @@ class TidepoolEnvironment(BaseEnvironment):
             return await self.exec(command, cwd, env, timeout_sec, user)
         # Another service may lack bash, and has none of the settings of `main`.
         options = {"cwd": cwd, "env": env, "service": service}
-        return await self._run(["sh", "-c", command], timeout_sec, user, options)
+        return await self._run("sh", command, timeout_sec, user, options)
 
     async def _run(
-        self, argv: list[str], timeout_sec: int | None, user: str | int | None, options: Json
+        self, shell: str, script: str, limit: int | None, user: str | int | None, options: Json
     ) -> ExecResult:
-        async with self._watch():
-            result = await self.sandbox.exec(
-                argv,
-                user=None if user is None else str(user),
-                timeout=timeout_sec or None,
-                max_output=MAX_OUTPUT_BYTES,
-                **options,
-            )
+        """The results and errors are those of Harbor's Docker environment, with its one stream."""
+        words = [shell, "-c"]
+        argv = outlive_time_limit(words, script) if limit else [*words, script]
+        name = None if user is None else str(user)
+        try:
+            async with self._watch():
+                events = self.sandbox.stream(argv, user=name, timeout=limit or None, **options)
+                result = await collect_result(join_streams(events), MAX_OUTPUT_BYTES)
+        except InvalidError as error:
+            return ExecResult(stdout=str(error), return_code=CANNOT_START)
         if result.timed_out:
-            # The same error as in Harbor's Docker environment.
-            raise RuntimeError(f"Command timed out after {timeout_sec} seconds")
-        return ExecResult(stdout=result.text, stderr=result.error_text, return_code=result.code)
+            raise RuntimeError(f"Command timed out after {limit} seconds")
+        return ExecResult(stdout=result.text or None, return_code=result.code)
 
     async def upload_file(self, source_path: Path | str, target_path: str) -> None:
+        """As with `docker cp`, a target that is a directory gets the file as an entry."""
         async with self._watch():
-            await self._files.upload(source_path, target_path)
+            try:
+                await self._files.upload(source_path, target_path)
+            except IsADirectoryError:
+                entry = PurePosixPath(target_path, Path(source_path).name)
+                await self._files.upload(source_path, str(entry))
 
     async def upload_dir(self, source_dir: Path | str, target_dir: str) -> None:
         async with self._watch():
             await self._files.upload_dir(source_dir, target_dir)
 
     async def download_file(self, source_path: str, target_path: Path | str) -> None:
-        async with self._watch():
-            await self._files.download(source_path, target_path)
+        await self.service_download_file(source_path, target_path)
 
     async def download_dir(self, source_dir: str, target_dir: Path | str) -> None:
         await self.service_download_dir(source_dir, target_dir)
@@ -329,8 +338,14 @@ class TidepoolEnvironment(BaseEnvironment):
     async def service_download_file(
         self, source_path: str, target_path: Path | str, *, service: str | None = None
     ) -> None:
-        async with self._watch():
-            await self._choose_files(service).download(source_path, target_path)
+        """As with `docker cp`, the source and the target may be directories."""
+        if Path(target_path).is_dir():
+            target_path = Path(target_path, PurePosixPath(source_path).name)
+        try:
+            async with self._watch():
+                await self._choose_files(service).download(source_path, target_path)
+        except IsADirectoryError:
+            await self.service_download_dir(source_path, target_path, service=service)
 
     async def service_download_dir(
         self, source_dir: str, target_dir: Path | str, *, service: str | None = None

@@ -42,8 +42,10 @@ class Docker:
         self.env = {
             "PATH": f"{PROGRAMS}:/usr/sbin:/usr/bin:/sbin:/bin",
             "DOCKER_HOST": f"unix://{directory}/socket",
+            "DOCKER_CONFIG": str(directory),
             "HOME": str(directory),
         }
+        (directory / "config.json").write_text(json.dumps({"cliPluginsExtraDirs": [str(PROGRAMS)]}))
         transport = httpx.HTTPTransport(uds=f"{directory}/socket")
         self.api = httpx.Client(transport=transport, base_url="http://docker", timeout=120)
 
@@ -52,6 +54,10 @@ class Docker:
         self.api.post(
             "/images/create", params=query, content=archive.read_bytes()
         ).raise_for_status()
+
+    def import_root(self, name: str, root: Path) -> None:
+        script = 'tar -C "$0" -c . | docker import - "$1"'
+        subprocess.check_output(["bash", "-o", "pipefail", "-c", script, root, name], env=self.env)
 
     def build(self, context: Path, options: list[str], files: Path) -> dict[str, Any] | str:
         """Writes the image's files to a tar. Returns its configuration, or the error."""

@@ -8,8 +8,8 @@
 //!
 //! It also gives restored processes a cgroup namespace: see `docs/design/47-visible-limits.md`.
 //!
-//! CRIU also preloads it, so that it stands in for the C library's `ioctl` in a dump, and for its
-//! `execvp` of `tar` in a restore: see `docs/design/57-fast-dumps.md`.
+//! CRIU also preloads it, so that it stands in for the C library's `ioctl` and `pread64` in a dump,
+//! and for its `execvp` of `tar` in a restore: see `docs/design/57-fast-dumps.md`.
 //!
 //! `build.rs` compiles this file by itself. CRIU loads the result when a dump or restore begins.
 
@@ -26,6 +26,9 @@ unsafe extern "C" {
     fn atol(text: *const c_char) -> c_long;
     fn getenv(name: *const c_char) -> *const c_char;
     fn pread(fd: c_int, buffer: *mut c_char, len: usize, offset: c_long) -> isize;
+    fn readlink(path: *const c_char, buffer: *mut u8, len: usize) -> isize;
+    fn snprintf(buffer: *mut c_char, len: usize, format: *const c_char, ...) -> c_int;
+    fn fstatfs(fd: c_int, status: *mut c_long) -> c_int;
     fn strcmp(one: *const c_char, other: *const c_char) -> c_int;
     fn strlen(text: *const c_char) -> usize;
     fn perror(text: *const c_char);
@@ -66,6 +69,8 @@ const RTLD_NEXT: *mut c_void = usize::MAX as *mut c_void;
 const PAGEMAP_SCAN: c_uint = 0xc060_6610;
 /// The categories `PAGE_IS_FILE` and `PAGE_IS_PFNZERO`, which CRIU leaves out of a dump.
 const NOT_DUMPED: u64 = 1 << 2 | 1 << 5;
+const PROC_SUPER_MAGIC: c_long = 0x9fa0;
+const PAGEMAP_ENTRY_BYTES: usize = 8;
 
 /// The start and the limit of a list that `tmpfs_lists.rs` has put in place of an archive.
 const LIST_MARK: &CStr = c"tidepool-list";
@@ -114,6 +119,39 @@ pub unsafe extern "C" fn ioctl(fd: c_int, request: c_ulong, argument: *mut c_voi
         }
         core::mem::transmute::<*mut c_void, Ioctl>(REAL_IOCTL.load(Relaxed))(fd, request, argument)
     }
+}
+
+/// As [`ioctl`], for the search that CRIU makes on kernels without `PAGEMAP_SCAN`. A read of a
+/// single entry stays real, since CRIU looks up the frame of the vDSO that way.
+///
+/// # Safety
+/// As the C library's function.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn pread64(fd: c_int, buffer: *mut c_char, len: usize, at: c_long) -> isize {
+    // SAFETY: the buffer has this length. `pread` is the C library's other name of the function.
+    unsafe {
+        if LEAVES_PAGES.load(Relaxed) && len > PAGEMAP_ENTRY_BYTES && is_pagemap(fd) {
+            buffer.write_bytes(0, len);
+            return len as isize;
+        }
+        pread(fd, buffer, len, at)
+    }
+}
+
+fn is_pagemap(fd: c_int) -> bool {
+    // The first field of a `statfs` is the type of the file system.
+    let (mut status, mut link, mut path) = ([0; 32], [0; 32], [0; 128]);
+    // SAFETY: each call gets the length of its buffer, and `status` is larger than a `statfs`.
+    let len = unsafe {
+        if fstatfs(fd, status.as_mut_ptr()) != 0 || status[0] != PROC_SUPER_MAGIC {
+            return false;
+        }
+        let format = c"/proc/self/fd/%d".as_ptr();
+        snprintf(link.as_mut_ptr(), link.len(), format, fd);
+        readlink(link.as_ptr(), path.as_mut_ptr(), path.len())
+    };
+    let path = path.get(..len as usize);
+    path.is_some_and(|path| path.ends_with(b"/pagemap"))
 }
 
 /// Does the work of `tar --extract ... --directory DIR`, if standard input is a list.

@@ -230,6 +230,11 @@ def rest():
         check(region)
 
 
+def protect():
+    """Only reading stays allowed in a region of `rest`."""
+    call(10, START[REGIONS - 1], SIZE, 1)
+
+
 def open_database():
     global DATABASE
     DATABASE = sqlite3.connect("/dev/shm/db", isolation_level=None)

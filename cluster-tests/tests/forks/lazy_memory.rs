@@ -1,4 +1,7 @@
-//! Restored processes that get their memory when they touch it. That needs Linux 6.7.
+//! Restored processes that get their memory when they touch it.
+
+mod eager;
+mod untracked;
 
 use std::fs;
 use std::io::Write;
@@ -21,10 +24,18 @@ const START_TRACER: &str = "(python3 -c 'import ctypes, os; ctypes.CDLL(None).pt
      until [ -p /end ]; do sleep 0.02; done";
 const END_TRACER: &str = ": > /end; while [ -p /end ]; do sleep 0.02; done";
 
-/// Starts `heap.py` in a sandbox named `parent`.
+/// With this option, a host uses only the calls of Linux 6.1.
+const UNTRACKED: &str = "--without-shortcut=write-tracking";
+
 fn start_heap() -> TestHost {
+    start_heap_with(&[])
+}
+
+/// Starts `heap.py` in a sandbox named `parent`, on a host with these options.
+fn start_heap_with(options: &[&str]) -> TestHost {
     // A host that is short of space keeps no staged images.
-    let host = TestHost::with_options(["--keep-disk=1G".into()]);
+    let options = ["--keep-disk=1G"].iter().chain(options);
+    let host = TestHost::with_options(options.map(Into::into));
     host.create("parent");
     let program = include_str!("heap.py");
     let start = format!(
@@ -151,8 +162,11 @@ fn second_fork_gets_the_packs_that_the_first_has_touched() {
 
 #[test]
 fn fork_finds_its_memory_whatever_it_does_and_so_does_the_next_generation() {
-    let host = start_heap();
-    let fork = Fork::make(&host, "fork");
+    check_generations(&start_heap());
+}
+
+fn check_generations(host: &TestHost) {
+    let fork = Fork::make(host, "fork");
     assert!(read_resident_kib(fork.heap) < HEAP_KIB / 2);
     let newest = &host.cli(["turn", "list", "parent"]).json();
     let newest = newest.as_array().and_then(|turns| turns.last());
@@ -161,16 +175,16 @@ fn fork_finds_its_memory_whatever_it_does_and_so_does_the_next_generation() {
 
     let checks = "system_calls changed_mappings forks racing_moves waiting_thread debugger \
                   huge_pages start_child";
-    run_checks(&host, "fork", checks);
-    run_checks(&host, "fork", "write");
+    run_checks(host, "fork", checks);
+    run_checks(host, "fork", "write");
     assert!(
         read_resident_kib(fork.heap) < HEAP_KIB * 3 / 4,
         "dumps fetch nothing"
     );
-    run_checks(&host, "fork", "swap");
+    run_checks(host, "fork", "swap");
     host.kill_and_restore("fork");
-    run_checks(&host, "fork", "end_child written swapped rest");
-    run_checks(&host, "parent", "rest huge_pages");
+    run_checks(host, "fork", "end_child written swapped rest");
+    run_checks(host, "parent", "rest huge_pages");
 
     host.cli(["sandbox", "rm", "fork"]).json();
     wait_until("its page server ends", || {
@@ -180,7 +194,10 @@ fn fork_finds_its_memory_whatever_it_does_and_so_does_the_next_generation() {
 
 #[test]
 fn sandbox_ends_and_is_restored_if_its_page_server_or_the_guard_is_killed() {
-    let mut host = start_heap();
+    check_killed_servers(start_heap());
+}
+
+fn check_killed_servers(mut host: TestHost) {
     let first = Fork::make(&host, "first");
     let second = Fork::make(&host, "second");
     let third = Fork::make(&host, "third");
@@ -205,7 +222,10 @@ fn sandbox_ends_and_is_restored_if_its_page_server_or_the_guard_is_killed() {
 
 #[test]
 fn process_waits_for_pages_while_the_daemon_is_dead_and_while_it_is_frozen() {
-    let mut host = start_heap();
+    check_dead_daemon(start_heap());
+}
+
+fn check_dead_daemon(mut host: TestHost) {
     let fork = Fork::make(&host, "fork");
     send_signal("-STOP", &[fork.server]);
     let _pipe = fork.start_waiting("huge_pages forks");
@@ -240,10 +260,13 @@ fn process_waits_for_pages_while_the_daemon_is_dead_and_while_it_is_frozen() {
 
 #[test]
 fn page_server_ends_when_all_pages_are_there_and_no_turn_sends_them_again() {
-    let host = start_heap();
-    let fork = Fork::make(&host, "fork");
+    check_end_of_server(&start_heap());
+}
+
+fn check_end_of_server(host: &TestHost) {
+    let fork = Fork::make(host, "fork");
     for checks in ["touch_all", "rest"] {
-        let turn = run_checks(&host, "fork", checks);
+        let turn = run_checks(host, "fork", checks);
         let sent = turn["turn"]["stats"]["sent_bytes"]
             .as_u64()
             .expect("a number");
@@ -253,7 +276,7 @@ fn page_server_ends_when_all_pages_are_there_and_no_turn_sends_them_again() {
         });
     }
     host.kill_and_restore("fork");
-    run_checks(&host, "fork", "rest noise");
+    run_checks(host, "fork", "rest noise");
 }
 
 #[test]
@@ -276,7 +299,7 @@ fn forks_share_one_staging_and_need_no_shortcut() {
 
     host.stop();
     host.start();
-    let is_lazy = check_shortcut(&host, "lazy-memory", (6, 7));
+    let is_lazy = check_shortcut(&host, "lazy-memory", (6, 1));
     let id = id_of(&fork(&host, "lazy")["sandbox"]);
     for server in ["tidepool-pages", "tidepool-pguard"] {
         assert_eq!(host.find_page_server(&id, server).is_some(), is_lazy);
@@ -312,7 +335,10 @@ fn workers_of_a_lazy_process_share_its_memory() {
 
 #[test]
 fn dump_sends_owed_pages_again_that_were_collected() {
-    let mut host = start_heap();
+    check_collected_pages(start_heap());
+}
+
+fn check_collected_pages(mut host: TestHost) {
     let fork = Fork::make(&host, "fork");
     host.cli(["sandbox", "rm", "--forget", "parent"]).json();
     host.exec("fork", START_TRACER);

@@ -49,6 +49,38 @@ fn check_heap_over_turns(mut host: TestHost) {
     }
 }
 
+/// The turn that reads all memory after a restore sends less than a hundredth of it.
+fn check_read_after_restore(without_shortcuts: &str) {
+    const HEAP_BYTES: u64 = 128 << 20;
+    let host = TestHost::with_options([format!("--without-shortcut={without_shortcuts}").into()]);
+    host.create("a");
+    run_turn(&host, &HEAP.replace("16 << 20", &HEAP_BYTES.to_string()));
+    let mut digest = stdout_of(&ask(&host, "digest"));
+    for round in 0..2 {
+        host.kill_and_restore("a");
+        let turn = ask(&host, "digest");
+        assert_eq!(stdout_of(&turn), digest, "round {round}");
+        let sent = turn["turn"]["stats"]["sent_bytes"].as_u64();
+        assert!(sent.expect("a number") < HEAP_BYTES / 100, "{turn}");
+        digest = change_and_send_little(&host);
+    }
+}
+
+#[test]
+fn memory_that_was_only_read_is_not_sent_again_without_write_tracking() {
+    check_read_after_restore("write-tracking");
+}
+
+#[test]
+fn memory_that_was_only_read_is_not_sent_again_without_lazy_memory() {
+    check_read_after_restore("lazy-memory");
+}
+
+#[test]
+fn memory_that_was_only_read_is_not_sent_again_without_userfaultfd() {
+    check_read_after_restore("write-tracking,lazy-memory");
+}
+
 #[test]
 fn turns_send_only_changed_pages_and_restore_all() {
     check_heap_over_turns(TestHost::new());

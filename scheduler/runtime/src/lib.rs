@@ -11,7 +11,7 @@
 //! - `resources`, `network`, `root`: the parts of every sandbox, which name no back end
 //! - `inits`, `programs`, `processes`: the host's programs, `/proc`
 //! - `command`, `files`, `mount_table`, `config`, `link_range`, `shortcuts`, `program_paths`,
-//!   `userfault`, `error`
+//!   `fingerprints`, `pagemap`, `userfault`, `error`
 //!
 //! Invariants:
 //! - The record of a sandbox is written first and removed last, so [`Resources::destroy`] finds
@@ -60,12 +60,14 @@ mod config;
 mod container;
 mod error;
 mod files;
+mod fingerprints;
 mod init_client;
 mod inits;
 mod link_range;
 mod mount_table;
 mod network;
 mod page_server;
+mod pagemap;
 mod processes;
 mod program_paths;
 mod programs;
@@ -78,8 +80,9 @@ mod total_memory;
 mod userfault;
 pub mod vm;
 
+pub use checkpoint::{Delivery, LazyPlan, StoredImages};
 pub use checkpoint::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};
-pub use checkpoint::{LazyPlan, LazyRestore, PageServerState, StoredImages};
+pub use checkpoint::{EagerRestore, LargeMemory, LazyRestore, OpenPack, PageServerState};
 pub use checkpoint::{PreparedVolumes, use_wait_reader};
 pub use config::{
     BoundDir, HostMount, INIT_PORTS_OF_GROUP, Layers, MemberSetup, Network, RuntimeConfig,

@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::userfault::Writes;
+
 /// A faster way that a host may lack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shortcut {
@@ -24,7 +26,8 @@ pub enum Shortcut {
     WaitingCriu,
     /// The host packs `/dev` and `/dev/shm`, instead of `tar` and `gzip`.
     TmpfsArchives,
-    /// A dump reads only the pages that were written since the last one.
+    /// A dump reads only the pages that were written since the last one. Without it, dumps and
+    /// restores use only the calls of Linux 6.1.
     WriteTracking,
     /// No shortcut any more, since CRIU always restores without the OCI runtime. Options that name
     /// it still work, and change nothing.
@@ -90,7 +93,7 @@ impl Shortcuts {
 
     /// Runs the trial of a shortcut, unless it is off already. Returns whether it is on.
     pub fn prove(&self, shortcut: Shortcut, trial: impl FnOnce() -> Result<(), String>) -> bool {
-        if matches!(self.0.lock().get(&shortcut), Some(Err(_))) {
+        if self.is_off(shortcut) {
             return false;
         }
         let result = trial();
@@ -104,6 +107,20 @@ impl Shortcuts {
     /// Returns whether a shortcut has passed its trial.
     pub fn is_on(&self, shortcut: Shortcut) -> bool {
         matches!(self.0.lock().get(&shortcut), Some(Ok(())))
+    }
+
+    /// Returns whether a shortcut is off. Before its trial, only an option can be the reason.
+    pub(crate) fn is_off(&self, shortcut: Shortcut) -> bool {
+        matches!(self.0.lock().get(&shortcut), Some(Err(_)))
+    }
+
+    /// Returns the mode of the userfaultfds of lazy memory.
+    pub(crate) fn choose_writes(&self) -> Writes {
+        if self.is_on(Shortcut::WriteTracking) {
+            Writes::Tracked
+        } else {
+            Writes::Untracked
+        }
     }
 
     /// Lists the shortcuts that were tried or switched off, each with the reason if it is off.

@@ -31,6 +31,23 @@ const CHANGE_EVENTS: u32 = sys::UFFD_FEATURE_EVENT_FORK
 #[derive(Debug)]
 pub(crate) struct Userfault(pub(crate) OwnedFd);
 
+/// Whether the kernel marks the pages that are written. That needs Linux 6.7.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Writes {
+    Tracked,
+    Untracked,
+}
+
+impl Writes {
+    /// Returns `flags` if writes are tracked, and otherwise none.
+    fn keep(self, flags: u32) -> u32 {
+        match self {
+            Self::Tracked => flags,
+            Self::Untracked => 0,
+        }
+    }
+}
+
 pub(crate) enum Event {
     /// A thread waits for the page at this address.
     Fault(u64),
@@ -77,16 +94,16 @@ fn span(start: u64, len: u64) -> uffdio_range {
 }
 
 impl Userfault {
-    /// Makes the missing pages of `areas` wait for this descriptor, and lets writes be tracked.
-    pub(crate) fn register(&self, areas: &[Range<u64>]) -> io::Result<()> {
-        self.enable(CHANGE_EVENTS)?;
-        let register = |area| self.register_area(area, sys::UFFDIO_REGISTER_MODE_MISSING);
+    /// Makes the missing pages of `areas` wait for this descriptor.
+    pub(crate) fn register(&self, areas: &[Range<u64>], writes: Writes) -> io::Result<()> {
+        self.enable(CHANGE_EVENTS, writes)?;
+        let register = |area| self.register_area(area, sys::UFFDIO_REGISTER_MODE_MISSING, writes);
         areas.iter().try_for_each(register)
     }
 
-    /// Turns on write tracking and further features. It must be the first request.
-    pub(crate) fn enable(&self, features: u32) -> io::Result<()> {
-        let tracking = sys::UFFD_FEATURE_WP_UNPOPULATED | sys::UFFD_FEATURE_WP_ASYNC;
+    /// Turns on features. It must be the first request.
+    pub(crate) fn enable(&self, features: u32, writes: Writes) -> io::Result<()> {
+        let tracking = writes.keep(sys::UFFD_FEATURE_WP_UNPOPULATED | sys::UFFD_FEATURE_WP_ASYNC);
         let mut api = sys::uffdio_api {
             api: sys::UFFD_API.into(),
             features: (tracking | features).into(),
@@ -95,11 +112,15 @@ impl Userfault {
         Ok(request(self, ioctl::UFFDIO_API, &mut api).map(drop)?)
     }
 
-    /// Registers an area for write tracking and further modes.
-    pub(crate) fn register_area(&self, area: &Range<u64>, modes: u32) -> io::Result<()> {
+    pub(crate) fn register_area(
+        &self,
+        area: &Range<u64>,
+        modes: u32,
+        writes: Writes,
+    ) -> io::Result<()> {
         let mut register = sys::uffdio_register {
             range: span(area.start, area.end - area.start),
-            mode: (sys::UFFDIO_REGISTER_MODE_WP | modes).into(),
+            mode: (writes.keep(sys::UFFDIO_REGISTER_MODE_WP) | modes).into(),
             ioctls: 0,
         };
         Ok(request(self, ioctl::UFFDIO_REGISTER, &mut register).map(drop)?)
@@ -130,12 +151,12 @@ impl Userfault {
     }
 
     /// Places pages that count as unwritten. Returns how many bytes it placed, at least a page.
-    pub(crate) fn copy(&self, address: u64, pages: &[u8]) -> Result<u64, Errno> {
+    pub(crate) fn copy(&self, address: u64, pages: &[u8], writes: Writes) -> Result<u64, Errno> {
         let mut copy = sys::uffdio_copy {
             dst: address,
             src: pages.as_ptr() as u64,
             len: pages.len() as u64,
-            mode: sys::UFFDIO_COPY_MODE_WP.into(),
+            mode: writes.keep(sys::UFFDIO_COPY_MODE_WP).into(),
             copy: 0,
         };
         count_placed(request(self, ioctl::UFFDIO_COPY, &mut copy), copy.copy)
@@ -193,17 +214,6 @@ fn count_placed(result: Result<usize, Errno>, placed: i64) -> Result<u64, Errno>
         Err(e) if placed <= 0 => Err(e),
         _ => Ok(placed as u64),
     }
-}
-
-/// Lists the pages within `range` that a process has, in memory or in swap.
-pub(crate) fn list_present(pid: i32, range: &Range<u64>) -> io::Result<Vec<Range<u64>>> {
-    let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
-    let scan = PageScan {
-        reported: sys::PAGE_IS_PRESENT | sys::PAGE_IS_SWAPPED,
-        ..PageScan::default()
-    };
-    let regions = scan.run(&pagemap, range)?;
-    Ok(regions.iter().map(|r| r.start..r.end).collect())
 }
 
 /// A search among the pages that a process has, in memory or in swap. It never includes absent

@@ -319,6 +319,7 @@ impl ChunkSink for UploadSink {
 }
 
 /// Gets chunks from the store for blocking code.
+#[derive(Clone)]
 pub struct Fetcher {
     store: Store,
     runtime: Handle,

@@ -25,6 +25,7 @@ use crate::processes::{find_field, find_tracer, list_threads, read_lossy};
 use crate::resources::cgroup::Cgroups;
 use crate::root::stage::Stage;
 use crate::shortcuts::Shortcut;
+use crate::userfault::PAGE;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
@@ -138,8 +139,10 @@ async fn run_dump(target: &CriuTarget, reuse: Reuse) -> Result<DumpedPages> {
     let (survey, freezer) = blocking(move || prepare_dump(&owned)).await?;
     let owned = target.clone();
     let served = blocking(move || ServedMemory::list(&owned)).await?;
-    let listed = &served.listed;
-    let reads_pages = target.shortcuts.is_on(Shortcut::WriteTracking) || !listed.is_empty();
+    // Without marks to keep and pages to leave out, CRIU's own copy is as good as the host's.
+    let reads_pages = target.shortcuts.is_on(Shortcut::WriteTracking)
+        || !served.listed.is_empty()
+        || (reuse != Reuse::Nothing && rustix::param::page_size() as u64 == PAGE);
     if reads_pages {
         let flag = work.join(LEAVE_PAGES);
         File::create(&flag).context(|| format!("cannot create {}", flag.display()))?;
@@ -166,9 +169,12 @@ async fn run_dump(target: &CriuTarget, reuse: Reuse) -> Result<DumpedPages> {
         target.cgroups.set_frozen(&target.record.cgroup, true)?;
         let mut pages = DumpedPages::whole();
         if reads_pages {
-            let read = (target.memory).complete_images(&target, &pids, &served.listed, reuse);
+            let known = served.take_pages(&target)?;
+            let read = (target.memory).complete_images(&target, &pids, &known, reuse);
             pages = read.map_err(refuse)?;
             served.release_complete(&target)?;
+        } else {
+            target.memory.forget(&target.record.name);
         }
         // After the pages: this changes memory, and the images have the registers from before.
         continue_dumped_calls(&target).map_err(refuse)?;

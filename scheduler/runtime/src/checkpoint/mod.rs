@@ -18,7 +18,8 @@ pub(crate) use criu::waiting_workers::WaitingWorkers;
 pub(crate) use dump::{dump_processes, undo_interrupted_dump};
 pub(crate) use images::size::estimate_images;
 pub(crate) use memory::kernel::{AddressSpace, TRACKER_FLAGS, Tracker};
-pub use memory::lazy::{LazyPlan, LazyRestore, PageServerState, StoredImages};
+pub use memory::lazy::{Delivery, LazyPlan, StoredImages};
+pub use memory::lazy::{EagerRestore, LargeMemory, LazyRestore, OpenPack, PageServerState};
 pub(crate) use memory::lazy::{
     fill_after, read_state as read_page_server_state, try_kernel as try_lazy_memory,
 };

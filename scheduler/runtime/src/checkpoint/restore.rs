@@ -8,7 +8,7 @@ use super::criu::tmpfs_lists;
 use super::frozen::ptrace::StoppedThreads;
 use super::frozen::sockets::run_on_own_thread;
 use super::images::mapped::MappedImages;
-use super::memory::lazy::{Handovers, LazyRestore};
+use super::memory::lazy::{EagerRestore, Handovers, LargeMemory};
 use super::repairs::apply::{PendingRepairs, fail_restore};
 use super::repairs::files::open_files::OpenFile;
 use super::repairs::files::record_locks::{self, MissingLock, RecordLock};
@@ -35,9 +35,14 @@ struct Completion {
 pub(crate) async fn restore_processes(
     target: &CriuTarget,
     direct: DirectRestore,
-    lazy: Option<LazyRestore>,
+    memory: Option<LargeMemory>,
 ) -> Result<i32> {
     let record = &target.record;
+    let (lazy, eager) = match memory {
+        Some(LargeMemory::Lazy(lazy)) => (Some(lazy), None),
+        Some(LargeMemory::Eager(eager)) => (None, Some(eager)),
+        None => (None, None),
+    };
     let conflicts = link_remaps::find_conflicts(&record.layers.merged, &target.images)?;
     let (own, takes_lists) = (target.clone(), direct.takes_lists);
     let (completion, edited) = blocking(move || {
@@ -65,7 +70,7 @@ pub(crate) async fn restore_processes(
     // Unmounted when it is dropped.
     let mount = move || MappedImages::mount(&own.images, edited.edits(), &own.record);
     let images = blocking(mount).await?;
-    let init_pid = run_criu(target, direct, &images).await?;
+    let init_pid = run_criu(target, direct, &images, eager).await?;
     names_aside::move_names_back(&target.bundle).await?;
     let target = target.clone();
     // A thread of its own: only the end of their tracer releases threads that were killed.
@@ -82,11 +87,16 @@ async fn run_criu(
     target: &CriuTarget,
     direct: DirectRestore,
     images: &MappedImages,
+    eager: Option<EagerRestore>,
 ) -> Result<i32> {
     let work = target.bundle.join("restore");
     recreate_dir(&work)?;
     let (target, images, own_work) = (target.clone(), images.path().to_owned(), work.clone());
-    let restored = blocking(move || direct.run(&target, &images, &own_work)).await;
+    let restored = blocking(move || {
+        let write_pages = || eager.map_or(Ok(()), |eager| write_memory(&target, &eager));
+        direct.run(&target, &images, &own_work, write_pages)
+    });
+    let restored = restored.await;
     restored.or_else(|e| {
         let failure = explain_command(e, &work.join("restore.log"))?;
         Err(SandboxError::Restore {
@@ -94,6 +104,12 @@ async fn run_criu(
             log: failure.log,
         })
     })
+}
+
+fn write_memory(target: &CriuTarget, eager: &EagerRestore) -> Result<()> {
+    let pids = target.cgroups.list_processes(&target.record.cgroup)?;
+    let explain = |e| io::Error::other(format!("cannot write their memory: {e}"));
+    (eager.write_pages(target, &pids)).map_err(|e| fail_restore(explain(e)))
 }
 
 fn fail_handover(error: io::Error) -> SandboxError {
@@ -124,7 +140,7 @@ impl Completion {
         }
         let mut stopped = StoppedThreads::stop_incomplete(&pids, thaw)?;
         if let Some(handovers) = self.handovers {
-            let finished = handovers.finish(init_pid, &pids, &stopped);
+            let finished = handovers.finish(target, init_pid, &pids, &stopped);
             finished.map_err(fail_handover)?;
         }
         repairs.apply(target, &pids, Some(&mut stopped))?;

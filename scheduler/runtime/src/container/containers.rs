@@ -86,7 +86,7 @@ pub struct Containers {
     pub(super) runc: Runc,
     pub(super) criu: Criu,
     pub(super) waiting_workers: WaitingWorkers,
-    memory: TrackedMemory,
+    pub(super) memory: TrackedMemory,
     pub(super) device_rules: Arc<DeviceRules>,
     pub(super) call_filters: Arc<CallFilters>,
     capabilities: Capabilities,
@@ -120,7 +120,8 @@ impl Containers {
         blocking(move || {
             this.prove_dump_shortcuts();
             let shortcuts = this.resources.shortcuts();
-            shortcuts.prove(Shortcut::LazyMemory, checkpoint::try_lazy_memory);
+            let writes = shortcuts.choose_writes();
+            shortcuts.prove(Shortcut::LazyMemory, || checkpoint::try_lazy_memory(writes));
             Ok(this)
         })
         .await

@@ -80,6 +80,11 @@ impl Containers {
         })
     }
 
+    /// Keeps the next dump from referring to the packs that the restore has written into processes.
+    pub fn forget_written_pages(&self, name: &SandboxName) {
+        self.memory.forget_written_pages(name);
+    }
+
     /// Makes sure that a CRIU worker waits for a sandbox, so that its start is no part of a freeze.
     /// A dump that finds none starts its own, and reports the errors.
     pub async fn prepare_dump(&self, name: &SandboxName) {

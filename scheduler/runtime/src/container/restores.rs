@@ -2,7 +2,7 @@
 
 use super::containers::{Containers, Created, find_created};
 use super::restore_limits::{narrow_limits, restrict_cgroups, widen_limits};
-use crate::checkpoint::{self, DirectRestore, LazyRestore, PageServerState};
+use crate::checkpoint::{self, DirectRestore, LargeMemory, PageServerState};
 use crate::config::{Layers, SandboxName, SandboxSpec};
 use crate::container::oci_config::UserNamespace;
 use crate::error::{Context, Result, SandboxError, blocking};
@@ -45,8 +45,8 @@ impl Containers {
         clean_up_failure(name, resumed, self.destroy(name)).await
     }
 
-    /// As [`Self::restore`], but no process runs before [`Self::resume`]. The images may lack the
-    /// memory in `lazy`.
+    /// As [`Self::restore`], but no process runs before [`Self::resume`]. The images may lack
+    /// `memory`.
     #[tracing::instrument(name = "restore", level = "debug", skip_all)]
     pub async fn restore_frozen(
         &self,
@@ -54,7 +54,7 @@ impl Containers {
         spec: &SandboxSpec,
         layers: &Layers,
         images: &Path,
-        lazy: Option<LazyRestore>,
+        memory: Option<LargeMemory>,
     ) -> Result<Created> {
         self.require_criu()?;
         if !images.is_dir() {
@@ -84,7 +84,7 @@ impl Containers {
                     "restored processes may draw the random numbers of another copy"
                 );
             }
-            let init_pid = checkpoint::restore_processes(&target, direct, lazy).await?;
+            let init_pid = checkpoint::restore_processes(&target, direct, memory).await?;
             let (this, spec) = (self.clone(), spec.clone());
             blocking(move || {
                 let pids = this
@@ -120,7 +120,8 @@ impl Containers {
         checkpoint::read_page_server_state(&self.resources.records.dir(name))
     }
 
-    /// Gives a frozen container's page server a new [`LazyRestore::fill_after`], counted from now.
+    /// Gives a frozen container's page server a new [`crate::LazyRestore::fill_after`], counted
+    /// from now.
     pub async fn fill_memory_after(&self, name: &SandboxName, time: Duration) -> Result<()> {
         if self.read_page_server_state(name)? == PageServerState::Unneeded {
             return Ok(());

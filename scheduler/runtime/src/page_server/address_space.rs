@@ -4,9 +4,10 @@ use super::PAGE;
 use super::forks::Hold;
 use super::job::LazyProcess;
 use super::ledger::{Ledger, UnknownOrder};
-use super::packs::PackReader;
+use super::packs::{PackReader, locate_run};
 use super::ranges::Run;
-use crate::userfault::{Event, Probe, Userfault};
+use crate::fingerprints::{Fingerprint, FingerprintKey, Fingerprinter, PackPrints};
+use crate::userfault::{Event, Probe, Userfault, Writes};
 use rustix::io::Errno;
 use std::io;
 use std::rc::Rc;
@@ -50,12 +51,45 @@ pub(super) struct AddressSpace {
 pub(super) struct PageSource {
     pub(super) packs: PackReader,
     buffer: Vec<u8>,
+    /// It takes the place of write tracking.
+    printer: Option<Fingerprinter>,
+    /// Those of the pages that were placed since the daemon took the last ones.
+    pub(super) prints: PackPrints,
 }
 
 impl PageSource {
-    pub(super) fn new(packs: PackReader) -> Self {
-        let buffer = vec![0; MAX_WINDOW as usize];
-        Self { packs, buffer }
+    pub(super) fn new(packs: PackReader, key: Option<FingerprintKey>) -> Self {
+        Self {
+            packs,
+            buffer: vec![0; MAX_WINDOW as usize],
+            printer: key.map(Fingerprinter::new),
+            prints: PackPrints::default(),
+        }
+    }
+
+    pub(super) fn writes(&self) -> Writes {
+        match self.printer {
+            Some(_) => Writes::Untracked,
+            None => Writes::Tracked,
+        }
+    }
+
+    /// Keeps the fingerprints of the first pages of a run, by the places of those in their packs.
+    fn note_prints(
+        &mut self,
+        origin: &LazyProcess,
+        run: Run,
+        prints: &[Fingerprint],
+    ) -> io::Result<()> {
+        let (len, mut slices) = (prints.len() as u64 * PAGE, Vec::new());
+        locate_run(&origin.slices, Run { len, ..run }, &mut slices)?;
+        for slice in slices {
+            let first = ((slice.offset - run.address) / PAGE) as usize;
+            let prints = &prints[first..][..(u64::from(slice.len) / PAGE) as usize];
+            let pack = self.packs.names[slice.pack as usize];
+            self.prints.note(pack, slice.pack_offset, prints);
+        }
+        Ok(())
     }
 }
 
@@ -200,6 +234,7 @@ impl AddressSpace {
         let owed = next.filter(|run| run.address == address);
         let mut len = next.map_or(window.end, |run| run.address) - address;
         let is_alone = !self.is_forked && !self.has_forked;
+        let writes = source.writes();
         let mut pages: &[u8] = &[];
         if let Some(run) = owed {
             let (slices, buffer) = (&self.origin.slices, &mut source.buffer[..run.len as usize]);
@@ -212,7 +247,7 @@ impl AddressSpace {
         }
         let placed = loop {
             let placed = match owed {
-                Some(_) => self.userfault.copy(address, &pages[..len as usize]),
+                Some(_) => self.userfault.copy(address, &pages[..len as usize], writes),
                 None => self.userfault.place_zeros(address, len),
             };
             match placed {
@@ -233,6 +268,10 @@ impl AddressSpace {
             }
             Err(e) => return Err(e.into()),
         };
+        if let (Placed::Bytes(_), Some(run), Some(printer)) = (placed, owed, &source.printer) {
+            let prints = printer.print_pages(&pages[..len as usize]);
+            source.note_prints(&self.origin, run, &prints)?;
+        }
         if let (Placed::Bytes(_), Some(run), true) = (placed, owed, is_alone) {
             (source.packs).note_placed(&self.origin.slices, run.offset, len);
         }

@@ -1,6 +1,7 @@
 //! Reads from `/proc` the state of areas that the kernel does not report to the page server.
 
 use super::ranges::{Run, Runs};
+use crate::pagemap::parse_range;
 use crate::processes::{find_living_thread, read_lossy};
 use std::io;
 use std::ops::Range;
@@ -26,7 +27,7 @@ impl Areas {
         for line in smaps.lines() {
             // Only the first line of an area begins with a digit or a small letter.
             if !line.starts_with(|c: char| c.is_ascii_uppercase()) {
-                area = parse_range(line);
+                area = line.split(' ').next().and_then(parse_range);
             } else if let Some(flags) = line.strip_prefix("VmFlags:") {
                 let has = |wanted| flags.split(' ').any(|flag| flag == wanted);
                 let area = area.take().filter(|_| has("um"));
@@ -49,11 +50,6 @@ impl Areas {
         }
         outside
     }
-}
-
-fn parse_range(line: &str) -> Option<Range<u64>> {
-    let (start, end) = line.split(' ').next()?.split_once('-')?;
-    Some(u64::from_str_radix(start, 16).ok()?..u64::from_str_radix(end, 16).ok()?)
 }
 
 /// Lists the processes in a cgroup's file of them.

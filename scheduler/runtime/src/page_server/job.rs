@@ -4,6 +4,8 @@
 //! `docs/reference/formats.md`.
 
 use super::ranges::Run;
+use crate::fingerprints::FingerprintKey;
+use crate::processes::read_process;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read, Write};
@@ -73,6 +75,8 @@ pub(crate) struct Start {
     pub(crate) processes: Vec<Handover>,
     /// The daemon's descriptors of a [`crate::SlotChannel`]: the socket and the memory.
     pub(crate) slot_fds: Option<[i32; 2]>,
+    /// With a key, writes are not tracked, and the server takes fingerprints of placed pages.
+    pub(crate) key: Option<FingerprintKey>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -86,7 +90,8 @@ pub(crate) struct Handover {
     pub(crate) placed: Vec<Range<u64>>,
 }
 
-/// A request for a frozen sandbox. The response is a [`Listing`], which only `List` fills.
+/// A request for a frozen sandbox. Unless it names another, the response is a [`Listing`], which
+/// only `List` fills.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     /// Lists the processes that depend on the server.
@@ -96,6 +101,9 @@ pub(crate) enum Request {
     /// Replaces [`Job::fill_after`], counted from now. Only the daemon that has started the server
     /// sends this request.
     FillAfter(Duration),
+    /// Responds with the `PackPrints` of the pages that were placed since the last such request.
+    /// Only the daemon that has given the server its key sends this request.
+    TakePrints,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -117,6 +125,22 @@ impl LazyMemory {
     /// Returns the names of the packs that hold the memory.
     pub fn packs(&self) -> &[[u8; 32]] {
         &self.packs
+    }
+
+    /// Returns whether the memory is that of several processes, which may have shared pages.
+    pub fn has_several_processes(&self) -> bool {
+        self.processes.len() > 1
+    }
+
+    /// Returns the host pid of each process, among those of its restored sandbox.
+    pub(crate) fn find_pids(&self, host_pids: &[i32]) -> io::Result<Vec<i32>> {
+        let all = Vec::from_iter(host_pids.iter().filter_map(|pid| read_process(*pid)));
+        let find = |lazy: &LazyProcess| {
+            let found = all.iter().find(|process| process.inside_pid == lazy.pid);
+            let missing = || io::Error::other(format!("process {} is missing", lazy.pid));
+            Ok(found.ok_or_else(missing)?.pid)
+        };
+        self.processes.iter().map(find).collect()
     }
 }
 

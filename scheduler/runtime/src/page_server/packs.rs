@@ -219,7 +219,7 @@ impl PackReader {
 }
 
 /// Adds the places of a run in its packs to `found`, with their addresses as offsets.
-pub(super) fn locate_run(
+pub(crate) fn locate_run(
     slices: &[PackSlice],
     run: Run,
     found: &mut Vec<PackSlice>,

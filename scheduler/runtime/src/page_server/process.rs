@@ -101,7 +101,7 @@ fn start() -> io::Result<(Server, KillSwitch)> {
     packs.slots = slots;
     let server = Server {
         spaces,
-        source: PageSource::new(packs),
+        source: PageSource::new(packs, start.key),
         companions,
         listener,
         procs_file: job.procs_file,

@@ -10,8 +10,9 @@ use super::forks::{Hold, refuse_forks};
 use super::job::{self, ListedProcess, Listing, Request};
 use super::packs::locate_run;
 use super::slots::PackSlots;
+use crate::pagemap::list_present;
 use crate::processes::find_living_thread;
-use crate::userfault::list_present;
+use crate::userfault::Writes;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
 use std::io;
@@ -217,7 +218,7 @@ impl Server {
         Ok(())
     }
 
-    /// Carries out a request. Returns nothing if the daemon has died meanwhile.
+    /// Carries out a request. Returns nothing if no response is left to send.
     fn serve_request(&mut self) -> io::Result<Option<(UnixStream, Listing)>> {
         let accept = || -> io::Result<(Request, UnixStream)> {
             let (daemon, _) = self.listener.accept()?;
@@ -230,6 +231,10 @@ impl Server {
         };
         // A daemon that has given up may have thawed the sandbox, and begun another dump.
         if poll(&[daemon.as_fd()], Some(Duration::ZERO))?[0] {
+            return Ok(None);
+        }
+        if matches!(request, Request::TakePrints) {
+            let _ = job::send(&daemon, &std::mem::take(&mut self.source.prints));
             return Ok(None);
         }
         let mut listing = Listing {
@@ -247,6 +252,7 @@ impl Server {
                     self.fill_at = Some(Instant::now() + time);
                     true
                 }
+                Request::TakePrints => true,
             };
             if stays {
                 index += 1;
@@ -304,7 +310,8 @@ impl Server {
                 space.ledger.forget_area(&run.range());
             }
             // Moved pages keep their mark, but the last dump has others at their addresses.
-            for area in &areas.registered {
+            let has_marks = self.source.writes() == Writes::Tracked;
+            for area in areas.registered.iter().filter(|_| has_marks) {
                 let mut moved = moved_to.find(area.clone());
                 moved.try_for_each(|run| space.userfault.mark_written(run.address, run.len))?;
             }

@@ -1,4 +1,4 @@
-//! Dumps that read only written pages equal those that CRIU writes whole.
+//! Dumps that copy only changed pages equal those that CRIU writes whole.
 
 use super::{make_images_path, start_program};
 use crate::common::{self, Host, KEY, output, unique};
@@ -63,16 +63,18 @@ fn assert_same_pages(images: &PageImages, of_criu: &Path, step: usize) {
     }
 }
 
-async fn check_steps(steps: usize) {
+/// `without` are the shortcuts that the dumps under test lack.
+async fn check_steps(steps: usize, without: &[Shortcut]) {
     let host = Host::new().await;
-    let tracks = host
-        .runtime
-        .resources()
-        .shortcuts()
-        .is_on(Shortcut::WriteTracking);
-    let mut config = RuntimeConfig::new(host.dir.path().join("run"), host.dir.path().join("state"));
-    config.shortcuts = Shortcuts::without(&[Shortcut::WriteTracking, Shortcut::TmpfsArchives]);
-    let plain = common::open_containers(config).await.expect("a runtime");
+    let open = |without: &[Shortcut]| {
+        let dir = host.dir.path();
+        let mut config = RuntimeConfig::new(dir.join("run"), dir.join("state"));
+        config.shortcuts = Shortcuts::without(without);
+        async { common::open_containers(config).await.expect("a runtime") }
+    };
+    let tested = open(without).await;
+    // Without write tracking, a whole checkpoint is CRIU's alone.
+    let plain = open(&[Shortcut::WriteTracking, Shortcut::TmpfsArchives]).await;
     let program = include_str!("../programs/changing_memory.py");
     let (name, client) = start_program(&host, program).await;
     let (mut last, mut serial) = (PageImages::new(), None);
@@ -84,21 +86,18 @@ async fn check_steps(steps: usize) {
             let _ = fs::remove_dir_all(dir);
         }
         if step == 6 {
-            // This dump clears the marks, so the next one cannot rest on the one before.
-            let between = host.runtime.checkpoint(&name, &images).await;
+            // After this dump, the next one cannot rest on the one before.
+            let between = tested.checkpoint(&name, &images).await;
             between.expect("dumped");
             fs::remove_dir_all(&images).expect("removed");
         }
-        let dump = host
-            .runtime
-            .dump(&name, &images, Reuse::Stored(serial))
-            .await;
+        let dump = tested.dump(&name, &images, Reuse::Stored(serial)).await;
         let dump = dump.expect("dumped");
         dump.add_init().expect("added");
         plain.checkpoint(&name, &of_criu).await.expect("dumped");
         host.runtime.resume(&name).await.expect("resumed");
         let (whole, read_bytes) = complete_images(&images, &dump.pages, &last);
-        assert_eq!(whole.is_empty(), !tracks);
+        assert!(!whole.is_empty());
         assert_same_pages(&whole, &of_criu, step);
         let all_bytes: usize = whole.values().map(Vec::len).sum();
         match step {
@@ -126,13 +125,19 @@ async fn check_steps(steps: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn written_moved_and_discarded_pages_are_dumped_as_by_criu() {
-    check_steps(9).await;
+    check_steps(9, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fingerprints_find_written_moved_and_discarded_pages() {
+    check_steps(9, &[Shortcut::WriteTracking]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes"]
 async fn pages_are_dumped_as_by_criu_over_many_steps() {
-    check_steps(200).await;
+    check_steps(200, &[]).await;
+    check_steps(200, &[Shortcut::WriteTracking]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,7 +8,7 @@ import threading
 from prelude import fork, libc, stay
 
 PAGE, TAG = 4096, b"tagged page "
-PRIVATE, FIXED, ANONYMOUS = 2, 0x10, 0x20
+PRIVATE, FIXED, ANONYMOUS, NORESERVE = 2, 0x10, 0x20, 0x4000
 MAY_MOVE, MOVE_TO = 1, 2
 DONTNEED = 4
 rng = random.Random(7)
@@ -46,6 +46,8 @@ with open("/tmp/shrinking", "w+b") as file:
     file.truncate(32 * PAGE)
     create(32, PRIVATE, file.fileno())
 hidden = create(8)
+# A dump without write tracking skips so large an area while it has no page.
+reserved = call(libc.mmap, 0, 16 << 30, 3, PRIVATE | ANONYMOUS | NORESERVE, -1, 0) + (9 << 30)
 
 
 def change_slot():
@@ -82,6 +84,8 @@ def step(number):
         fork(stay)
     if number == 7:
         os.truncate("/tmp/shrinking", 0)
+    if number == 8:
+        write(reserved, [0])
     if number == 5:
         os.write(children[1], b"x")
 
@@ -94,7 +98,7 @@ def replace_program():
 
 def digest():
     call(libc.mprotect, hidden, 8 * PAGE, 3)
-    areas = ((slots, SLOTS * SLOT), (heap, 4096), (mapped, 64), (hidden, 8))
+    areas = ((slots, SLOTS * SLOT), (heap, 4096), (mapped, 64), (hidden, 8), (reserved, 1))
     return hashlib.sha256(b"".join(ctypes.string_at(a, n * PAGE) for a, n in areas)).hexdigest()
 
 

@@ -64,6 +64,9 @@ impl ObservedMember {
             // No checkpoint has kept those packs from the collection, and no file has them.
             self.pages.lock().note_lost_packs();
         }
+        if last.is_none() {
+            runtime.forget_written_pages(&self.name);
+        }
         let reuse = self.pages.lock().choose_reuse();
         let mut bytes = runtime.estimate_images(&self.name).await?;
         if reuse == Reuse::Nothing {

@@ -7,13 +7,16 @@ use tidepool_inspector::Target;
 use tidepool_inspector::memory::MemoryFiles;
 use tidepool_proto::manifest::Compat;
 use tidepool_proto::teams::strip_team;
-use tidepool_runtime::{Created, FirstFiles, Layers, update_git_config, update_library};
+use tidepool_runtime::{
+    Created, FirstFiles, LargeMemory, Layers, update_git_config, update_library,
+};
 
 use super::ObservedMember;
 use crate::backend::Launch;
 use crate::container::group::members::PlannedMember;
 use crate::container::host::ContainerHost;
 use crate::container::layers::prepare_layers;
+use crate::container::memory::eager_packs::EagerPacks;
 use crate::container::memory::shared_images::StagedImages;
 use crate::error::{HostError, Result};
 use crate::images::local::ImageInUse;
@@ -78,8 +81,13 @@ impl MemberStarter<'_> {
         let (layers, image) = self.prepare_layers(report).await?;
         let lazy = images.lazy.as_ref();
         let lazy = lazy.map(|lazy| host.describe_lazy_restore(lazy, spec, self.launch.is_new_fork));
+        let packs = EagerPacks::default();
+        let eager = (images.eager.clone()).map(|eager| packs.describe_restore(eager, &host.store));
+        let memory = (lazy.map(LargeMemory::Lazy)).or(eager.map(LargeMemory::Eager));
         let dir = images.dir.path();
-        let created = (host.runtime.restore_frozen(name, spec, &layers, &dir, lazy)).await;
+        let created = (host.runtime).restore_frozen(name, spec, &layers, &dir, memory);
+        let created = created.await;
+        packs.check()?;
         images.dir.probe()?;
         let created = created.map_err(|e| explain_differences(e.into(), dumped_on, &host.compat));
         let created = created.map_err(|e| image.explain_failure(e))?;

@@ -1,9 +1,11 @@
 //! Process memory on its way between CRIU and the store.
 //!
 //! A dump goes into one of the [`dumps`], and is packed with the [`pages`] that the store has. A
-//! restore gets [`staged_images`], which forks share, and large memory from [`page_servers`].
+//! restore gets [`staged_images`], which forks share, and large memory from [`page_servers`] or
+//! from [`eager_packs`].
 
 pub(super) mod dumps;
+pub(super) mod eager_packs;
 pub(super) mod old_inits;
 mod pack_feed;
 mod pack_order;

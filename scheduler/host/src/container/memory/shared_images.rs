@@ -16,6 +16,8 @@ pub(crate) struct StagedImages {
     pub(crate) dir: DumpDir,
     /// The memory that they lack.
     pub(crate) lazy: Option<StagedMemory>,
+    /// The memory that they lack instead, which each restore writes into its processes.
+    pub(crate) eager: Option<Arc<LazyMemory>>,
 }
 
 pub(crate) struct StagedMemory {

@@ -15,7 +15,8 @@ use tidepool_fs::restore::RestoreError;
 use tidepool_proto::manifest::{Manifest, ProcessImage};
 use tidepool_proto::recipe::Recipe;
 use tidepool_proto::{DomainKey, TreeId};
-use tidepool_runtime::{LazyMemory, LazyPlan, LazyRestore, SandboxSpec, Shortcut, StoredImages};
+use tidepool_runtime::{Delivery, LazyMemory, LazyPlan, LazyRestore, StoredImages};
+use tidepool_runtime::{SandboxSpec, Shortcut};
 
 use crate::container::host::ContainerHost;
 use crate::container::memory::dumps::DumpDir;
@@ -30,8 +31,8 @@ use crate::store::history::restore_error;
 /// Extra room for process images: a fixed part, and a part per process for rounding up to pages.
 const FIXED_IMAGES: u64 = 1 << 20;
 const IMAGE_ROUNDING: u64 = 128 << 10;
-/// Two copies of lazy memory must leave a quarter of the limit free, or this much.
-const MAX_LAZY_MARGIN: u64 = 256 << 20;
+/// Copies of pages that were shared must leave a quarter of the limit free, or this much.
+const MAX_MARGIN: u64 = 256 << 20;
 /// The time after which a restored sandbox gets its remaining pages. A fork never does: it shares
 /// them with its siblings.
 pub(crate) const FILL_AFTER: Duration = Duration::from_secs(60);
@@ -66,6 +67,23 @@ impl<'a> ImageOrder<'a> {
             group: None,
         }
     }
+
+    fn limit(&self) -> u64 {
+        self.memory_bytes.unwrap_or(u64::MAX)
+    }
+
+    fn limit_with_margin(&self) -> u64 {
+        self.limit() - MAX_MARGIN.min(self.limit() / 4)
+    }
+
+    /// Returns whether the processes fit their limit if each gets its own copy of `memory`.
+    fn fits_unshared(&self, memory: &LazyMemory) -> bool {
+        if memory.has_several_processes() {
+            self.processes.bytes <= self.limit_with_margin()
+        } else {
+            self.processes.bytes <= self.limit()
+        }
+    }
 }
 
 /// Each file takes whole pages.
@@ -87,6 +105,7 @@ impl ContainerHost {
         let mut slot = slot.lock().await;
         let is_whole = |images: &Arc<StagedImages>| {
             (images.lazy.as_ref()).is_none_or(|lazy| lazy.packs.share())
+                && (images.eager.as_ref()).is_none_or(|memory| order.fits_unshared(memory))
                 && images.dir.probe().is_ok()
         };
         let is_repeated = slot.strong_count() > 0;
@@ -138,27 +157,71 @@ impl ContainerHost {
 
     async fn fetch_images(&self, order: &ImageOrder<'_>) -> Result<(StagedImages, u64)> {
         let processes = &order.processes;
-        if self.may_be_lazy(order)
-            && let Some(staged) = self.fetch_lazily(order).await?
-        {
+        let staged = match self.choose_delivery(order) {
+            Some(Delivery::Lazy) => self.fetch_lazily(order).await?,
+            Some(Delivery::Eager) => self.fetch_for_eager_restore(order).await?,
+            None => None,
+        };
+        if let Some(staged) = staged {
             return Ok(staged);
         }
         let dir = self.make_dir(order, 0).await?;
         let fetched = self.fetch_dump(processes.tree, dir.path()).await?;
-        Ok((StagedImages { dir, lazy: None }, fetched))
+        let (lazy, eager) = (None, None);
+        Ok((StagedImages { dir, lazy, eager }, fetched))
     }
 
-    fn may_be_lazy(&self, order: &ImageOrder<'_>) -> bool {
-        let processes = &order.processes;
+    /// Returns nothing if CRIU has to copy all memory from files.
+    fn choose_delivery(&self, order: &ImageOrder<'_>) -> Option<Delivery> {
+        let (bytes, shortcuts) = (order.processes.bytes, self.runtime.resources().shortcuts());
         // Lazy processes share no pages, neither with each other nor with their next child.
-        let limit = order.memory_bytes.unwrap_or(u64::MAX);
-        let fits_twice = processes.bytes <= (limit - MAX_LAZY_MARGIN.min(limit / 4)) / 2;
-        self.runtime
-            .resources()
-            .shortcuts()
-            .is_on(Shortcut::LazyMemory)
-            && processes.bytes >= self.lazy_memory_from
-            && fits_twice
+        let fits_twice = bytes <= order.limit_with_margin() / 2;
+        if bytes < self.lazy_memory_from || bytes > order.limit() {
+            None
+        } else if fits_twice && shortcuts.is_on(Shortcut::LazyMemory) {
+            Some(Delivery::Lazy)
+        } else {
+            Some(Delivery::Eager)
+        }
+    }
+
+    /// As [`Self::fetch_lazily`], for memory that the restore writes into the processes.
+    async fn fetch_for_eager_restore(
+        &self,
+        order: &ImageOrder<'_>,
+    ) -> Result<Option<(StagedImages, u64)>> {
+        let (source, key) = (
+            self.memory.page_servers.packs.source(),
+            self.store.key.clone(),
+        );
+        let fetched = source.fetcher.fetched();
+        let (tree, least_bytes) = (order.processes.tree, self.lazy_memory_from);
+        let plan = move || plan_images(tree, source, &key, least_bytes, Delivery::Eager);
+        let planned = (tasks::spawn_blocking(plan).await?).map_err(|e| restore_error(&e))?;
+        let planned = planned.filter(|(_, memory, _)| order.fits_unshared(memory));
+        let Some((dump, memory, left_out)) = planned else {
+            return Ok(None);
+        };
+        let images = StagedImages {
+            dir: self.write_images(order, dump, left_out).await?,
+            lazy: None,
+            eager: Some(Arc::new(memory)),
+        };
+        Ok(Some((images, fetched.load(Ordering::Relaxed))))
+    }
+
+    /// Writes the files of a dump that lacks `left_out` bytes.
+    async fn write_images(
+        &self,
+        order: &ImageOrder<'_>,
+        dump: Dump,
+        left_out: u64,
+    ) -> Result<DumpDir> {
+        let dir = self.make_dir(order, left_out).await?;
+        let (key, dest) = (self.store.key.clone(), dir.path());
+        let restored = tasks::spawn_blocking(move || dump.restore(&key, &dest));
+        restored.await?.map_err(|e| restore_error(&e))?;
+        Ok(dir)
     }
 
     /// Fetches the images without their large memory. Returns nothing if that is not worth it.
@@ -172,8 +235,8 @@ impl ContainerHost {
         let (tree, least_bytes) = (order.processes.tree, self.lazy_memory_from);
         let earlier = order.earlier;
         let planned = tasks::spawn_blocking(move || {
-            let Some((dump, memory, left_out)) = plan_images(tree, source, &key, least_bytes)?
-            else {
+            let planned = plan_images(tree, source, &key, least_bytes, Delivery::Lazy)?;
+            let Some((dump, memory, left_out)) = planned else {
                 return Ok(None);
             };
             let claim = packs.try_claim(tree, memory.packs(), &space, earlier);
@@ -183,16 +246,15 @@ impl ContainerHost {
         let Some((dump, memory, left_out, claim)) = planned else {
             return Ok(None);
         };
-        let dir = self.make_dir(order, left_out).await?;
-        let (key, dest) = (self.store.key.clone(), dir.path());
-        let restored = tasks::spawn_blocking(move || dump.restore(&key, &dest));
-        restored.await?.map_err(|e| restore_error(&e))?;
-        let lazy = Some(StagedMemory {
-            memory: Arc::new(memory),
-            packs: Arc::new(claim),
-        });
-        let fetched = fetched.load(Ordering::Relaxed);
-        Ok(Some((StagedImages { dir, lazy }, fetched)))
+        let images = StagedImages {
+            dir: self.write_images(order, dump, left_out).await?,
+            lazy: Some(StagedMemory {
+                memory: Arc::new(memory),
+                packs: Arc::new(claim),
+            }),
+            eager: None,
+        };
+        Ok(Some((images, fetched.load(Ordering::Relaxed))))
     }
 
     /// Makes sure that this host has the init program that the images were dumped with.
@@ -229,6 +291,7 @@ fn plan_images(
     source: CachingSource,
     key: &DomainKey,
     least_bytes: u64,
+    delivery: Delivery,
 ) -> Result<Option<(Dump, LazyMemory, u64)>, RestoreError> {
     let mut dump = DumpTree::load(tree, source)?;
     dump.fetch_recipes(|_| true)?;
@@ -236,8 +299,8 @@ fn plan_images(
         descriptions: dump.read_files(StoredImages::is_description)?,
         pages: dump.read_recipes(|name| name.starts_with("pages-"))?,
     };
-    let plan = stored.plan(least_bytes);
-    let plan = plan.inspect_err(|e| tracing::warn!(error = %e, "cannot plan a lazy restore"));
+    let plan = stored.plan(least_bytes, delivery);
+    let plan = plan.inspect_err(|e| tracing::warn!(error = %e, "cannot plan a restore"));
     let Ok(Some(LazyPlan { memory, replaced })) = plan else {
         return Ok(None);
     };

@@ -39,8 +39,14 @@ impl DirectRestore {
     }
 
     /// Restores into the cgroups, which must exist. Returns the pid of init. The processes are
-    /// frozen before they run.
-    pub(crate) fn run(mut self, target: &CriuTarget, images: &Path, work: &Path) -> Result<i32> {
+    /// frozen before they run. `write_pages` is called when they have their areas.
+    pub(crate) fn run(
+        mut self,
+        target: &CriuTarget,
+        images: &Path,
+        work: &Path,
+        write_pages: impl FnOnce() -> Result<()>,
+    ) -> Result<i32> {
         let (record, cgroups) = (&target.record, &target.cgroups);
         let open =
             |dir: &Path| File::open(dir).context(|| format!("cannot open {}", dir.display()));
@@ -58,6 +64,7 @@ impl DirectRestore {
             is_hopeless: &|| false,
         };
         let mut init = None;
+        let mut write_pages = Some(write_pages);
         let mut follow = |stage: &Notification| match stage.script() {
             // Init has neither children nor memory yet. CRIU itself stays outside.
             "setup-namespaces" => {
@@ -65,6 +72,12 @@ impl DirectRestore {
                 drop(self.expected_move.take());
                 cgroups.add_process(&record.cgroup, stage.pid())
             }
+            // The last stage at which CRIU kills the processes if the daemon has died.
+            "post-restore" => write_pages.take().map_or(Ok(()), |write| write()),
+            "pre-resume" if write_pages.is_some() => Err(SandboxError::Restore {
+                reason: "CRIU did not announce the restored memory".into(),
+                log: String::new(),
+            }),
             "pre-resume" => cgroups.request_freeze(&record.cgroup, true),
             _ => Ok(()),
         };

@@ -10,6 +10,7 @@ use crate::network::netns;
 use crate::processes::read_lossy;
 use crate::programs;
 use crate::resources::record::Record;
+use crate::shortcuts::Shortcut;
 use prost::Message;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -216,18 +217,25 @@ pub(crate) struct Watch<'a> {
     pub(crate) is_hopeless: &'a dyn Fn() -> bool,
 }
 
+/// CRIU's switch `FI_DONT_USE_PAGEMAP_SCAN`.
+const WITHOUT_PAGEMAP_SCAN: (&str, &str) = ("CRIU_FAULT", "135");
+
 /// Starts workers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Criu {
     program: PathBuf,
     plugin_dir: PathBuf,
+    /// CRIU finds pages as on Linux 6.1, since an option has switched write tracking off.
+    reads_pagemap: bool,
 }
 
 impl Criu {
+    /// Call it before the trials of the shortcuts.
     pub(crate) fn new(config: &RuntimeConfig) -> Self {
         Self {
             program: config.criu.clone(),
             plugin_dir: programs::criu_plugin_dir(&config.state_dir),
+            reads_pagemap: config.shortcuts.is_off(Shortcut::WriteTracking),
         }
     }
 
@@ -267,6 +275,7 @@ impl Criu {
         command.env("LD_PRELOAD", plugin);
         if matches!(kind, WorkerKind::Dump(_)) {
             command.env("TAR_OPTIONS", TAR_OPTIONS);
+            command.envs(self.reads_pagemap.then_some(WITHOUT_PAGEMAP_SCAN));
         }
         // Signals to the daemon's group must not end CRIU while its code is in a sandbox.
         command.process_group(0);
@@ -335,7 +344,7 @@ impl CriuWorker {
         watch: Watch<'_>,
         notify: &mut dyn FnMut(&Notification) -> Result<()>,
     ) -> Result<Option<i32>> {
-        let (since, mut notified) = (Instant::now(), Ok(()));
+        let (mut since, mut notified) = (Instant::now(), Ok(()));
         self.send(&Request {
             kind: operation as i32,
             options: Some(options),
@@ -351,7 +360,10 @@ impl CriuWorker {
                 }
                 return Ok(response.restored.map(|restored| restored.pid));
             }
+            let notified_at = Instant::now();
             let result = notify(&response.notification.unwrap_or_default());
+            // The host's own work, such as a wait for the store, is not CRIU's time.
+            since += notified_at.elapsed();
             // CRIU ignores a failure at `pre-resume`, and would let the processes run.
             if operation == Operation::Restore && result.is_err() {
                 self.kill();

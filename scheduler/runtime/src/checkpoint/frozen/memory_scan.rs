@@ -1,5 +1,6 @@
 //! Searches and changes the private memory of a frozen process, for `databases`.
 
+use crate::pagemap::{open_pagemap, parse_range, select_pages};
 use crate::processes::read_lossy;
 use std::collections::HashMap;
 use std::fs::File;
@@ -9,10 +10,8 @@ use std::os::unix::fs::FileExt;
 
 const WORD: usize = 8;
 const PAGE: u64 = 4096;
-/// The pages that are looked up and read at once.
+/// The pages that are read at once.
 const BATCH_PAGES: u64 = 1024;
-/// The bits of an entry of `pagemap` for a page in memory or in swap.
-const HAS_CONTENT: u64 = 0b11 << 62;
 /// The most address space that is searched. Beyond it lie the shadow maps of sanitizers.
 const MAX_SEARCHED_BYTES: u64 = 1 << 40;
 const MAX_MATCHES: usize = 1 << 20;
@@ -29,14 +28,18 @@ pub(crate) struct ProcessMemory {
 impl ProcessMemory {
     pub(crate) fn open(pid: i32) -> io::Result<Self> {
         let smaps = read_lossy(format!("/proc/{pid}/smaps")).ok_or(io::ErrorKind::NotFound)?;
-        let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
+        let pagemap = open_pagemap(pid)?;
         let mut areas = list_written_areas(&smaps);
         areas.sort_by_key(|area| area.end - area.start);
         let (mut written, mut searched) = (Vec::new(), 0);
         for area in areas {
             searched += area.end - area.start;
             if searched <= MAX_SEARCHED_BYTES {
-                add_written_pages(&pagemap, area, &mut written)?;
+                // Reading the other pages would make them exist.
+                add_runs(
+                    &mut written,
+                    select_pages(&pagemap, &area, |_, e| e.has_content())?,
+                );
             }
         }
         let path = format!("/proc/{pid}/mem");
@@ -99,31 +102,14 @@ fn list_written_areas(smaps: &str) -> Vec<Range<u64>> {
     areas
 }
 
-fn parse_range(text: &str) -> Option<Range<u64>> {
-    let (start, end) = text.split_once('-')?;
-    Some(u64::from_str_radix(start, 16).ok()?..u64::from_str_radix(end, 16).ok()?)
-}
-
-/// Adds the pages of an area that have content. Reading the others would make them exist.
-fn add_written_pages(
-    pagemap: &File,
-    area: Range<u64>,
-    runs: &mut Vec<Range<u64>>,
-) -> io::Result<()> {
-    let mut entries = [0; BATCH_PAGES as usize * WORD];
-    for start in area.clone().step_by((BATCH_PAGES * PAGE) as usize) {
-        let pages = ((area.end - start) / PAGE).min(BATCH_PAGES);
-        let entries = &mut entries[..pages as usize * WORD];
-        pagemap.read_exact_at(entries, start / PAGE * WORD as u64)?;
-        for (entry, page) in read_words(entries).zip((start..).step_by(PAGE as usize)) {
-            match runs.last_mut() {
-                _ if entry & HAS_CONTENT == 0 => {}
-                Some(run) if run.end == page => run.end += PAGE,
-                _ => runs.push(page..page + PAGE),
-            }
+/// Joins runs that touch, so that a pair is found across the border of two areas.
+fn add_runs(runs: &mut Vec<Range<u64>>, more: Vec<Range<u64>>) {
+    for run in more {
+        match runs.last_mut() {
+            Some(last) if last.end == run.start => last.end = run.end,
+            _ => runs.push(run),
         }
     }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -1,10 +1,12 @@
 //! The kernel's write tracking: a userfaultfd with asynchronous write protection marks the pages
 //! that are written, and `PAGEMAP_SCAN` reads and clears the marks. Linux 6.7 has both.
+//! Without them, an [`AddressSpace`] still lists and reads pages.
 
 use crate::checkpoint::criu::freezer::is_stopped;
 use crate::checkpoint::frozen::sockets::run_on_own_thread;
+use crate::pagemap::{list_empty_areas, open_pagemap, select_pages};
 use crate::processes::{find_field, read_lossy};
-use crate::userfault::{PAGE, PageScan, Userfault};
+use crate::userfault::{PAGE, PageScan, Userfault, Writes};
 use linux_raw_sys::general::{
     PAGE_IS_FILE, PAGE_IS_GUARD, PAGE_IS_PFNZERO, PAGE_IS_PRESENT, PAGE_IS_WPALLOWED,
     PAGE_IS_WRITTEN, PM_SCAN_CHECK_WPASYNC, PM_SCAN_WP_MATCHING, UFFD_USER_MODE_ONLY,
@@ -19,6 +21,9 @@ use std::sync::OnceLock;
 /// The flags of `userfaultfd`. With `UFFD_USER_MODE_ONLY`, every process may call it.
 pub(crate) const TRACKER_FLAGS: i32 = libc::O_CLOEXEC | UFFD_USER_MODE_ONLY as i32;
 
+/// From this size on, a look at `smaps` is faster than the pagemap of an empty area.
+const RESERVATION_BYTES: u64 = 16 << 30;
+
 /// A userfaultfd of one process. Its areas are tracked for as long as it is open.
 #[derive(Debug)]
 pub(crate) struct Tracker(Userfault);
@@ -26,12 +31,12 @@ pub(crate) struct Tracker(Userfault);
 impl Tracker {
     pub(crate) fn new(userfaultfd: OwnedFd) -> io::Result<Self> {
         let userfault = Userfault(userfaultfd);
-        userfault.enable(0)?;
+        userfault.enable(0, Writes::Tracked)?;
         Ok(Self(userfault))
     }
 
     pub(crate) fn register(&self, area: &Range<u64>) -> io::Result<()> {
-        self.0.register_area(area, 0)
+        self.0.register_area(area, 0, Writes::Tracked)
     }
 
     /// Returns whether the process has replaced its memory by `exec`, or has ended.
@@ -62,20 +67,54 @@ pub(crate) struct AddressSpace {
     pid: i32,
     pagemap: File,
     memory: File,
+    /// The areas without any page.
+    empty_areas: OnceLock<Vec<Range<u64>>>,
 }
 
 impl AddressSpace {
     pub(crate) fn open(pid: i32) -> io::Result<Self> {
         Ok(Self {
             pid,
-            pagemap: File::open(format!("/proc/{pid}/pagemap"))?,
+            pagemap: open_pagemap(pid)?,
             memory: File::open(format!("/proc/{pid}/mem"))?,
+            empty_areas: OnceLock::new(),
         })
     }
 
     /// Lists the own pages of an area.
     pub(crate) fn list_pages(&self, area: &Range<u64>) -> io::Result<Vec<OwnPages>> {
         self.scan(area, 0)
+    }
+
+    /// As [`Self::list_pages`], with the calls of Linux 6.1. No page counts as clean. The kernel's
+    /// zero page counts as an own one at the addresses where an absent page `has_other_content`.
+    pub(crate) fn list_untracked_pages(
+        &self,
+        area: &Range<u64>,
+        has_other_content: impl Fn(u64) -> bool,
+    ) -> io::Result<Vec<OwnPages>> {
+        if area.end - area.start >= RESERVATION_BYTES && self.is_empty(area) {
+            return Ok(Vec::new());
+        }
+        let own = select_pages(&self.pagemap, area, |address, entry| {
+            entry.has_content()
+                && !entry.is_of_file()
+                && (!entry.is_zero_page() || has_other_content(address))
+        })?;
+        let describe = |range| OwnPages {
+            range,
+            is_clean: false,
+            is_present: true,
+        };
+        Ok(own.into_iter().map(describe).collect())
+    }
+
+    fn is_empty(&self, area: &Range<u64>) -> bool {
+        let empty_areas = self.empty_areas.get_or_init(|| {
+            let smaps = read_lossy(format!("/proc/{}/smaps", self.pid));
+            list_empty_areas(&smaps.unwrap_or_default())
+        });
+        (empty_areas.iter()).any(|empty| empty.start <= area.start && area.end <= empty.end)
     }
 
     /// Lists the own pages of an area and protects them. Returns nothing if it is not tracked.
@@ -132,6 +171,20 @@ impl AddressSpace {
             (address, buffer) = (address + len as u64, &mut buffer[len..]);
         }
         Ok(())
+    }
+
+    /// As [`Self::read`] for whole pages, but with the faster call where it ends no sharing.
+    pub(crate) fn read_quickly(&self, address: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let range = address..address + buffer.len() as u64;
+        let mut done = 0;
+        for exclusive in select_pages(&self.pagemap, &range, |_, entry| entry.is_exclusive())? {
+            let [start, end] = [exclusive.start, exclusive.end].map(|at| (at - address) as usize);
+            self.read(address + done as u64, &mut buffer[done..start])?;
+            // It refuses inaccessible pages.
+            let fetched = self.fetch(exclusive.start, &mut buffer[start..end]);
+            done = start + fetched.unwrap_or(0);
+        }
+        self.read(address + done as u64, &mut buffer[done..])
     }
 
     /// Some kernels, such as Debian's newer ones, let only a tracer read inaccessible pages.

@@ -1,6 +1,8 @@
 //! Decides where the content of each page of a process comes from. Pure.
 
 use super::kernel::OwnPages;
+use crate::page_server::job::PackSlice;
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// The place of the content of some pages.
@@ -29,8 +31,32 @@ pub(super) struct Run {
     pub(super) source: PageSource,
 }
 
+/// Pages of a restored process that lie in one stored pack.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StoredRun {
+    pub(crate) address: u64,
+    pub(crate) len: u64,
+    pub(crate) pack: [u8; 32],
+    pub(crate) offset: u32,
+}
+
+/// Runs by the pid inside.
+pub(crate) type ListedPages = BTreeMap<i32, Vec<StoredRun>>;
+
+impl StoredRun {
+    /// Converts a slice that has its address as its offset.
+    pub(super) fn of_slice(slice: &PackSlice, packs: &[[u8; 32]]) -> Self {
+        Self {
+            address: slice.offset,
+            len: slice.len.into(),
+            pack: packs[slice.pack as usize],
+            offset: slice.pack_offset,
+        }
+    }
+}
+
 impl PageSource {
-    fn skip(self, bytes: u64) -> Self {
+    pub(super) fn skip(self, bytes: u64) -> Self {
         match self {
             Self::Read => Self::Read,
             Self::LastDump { image, offset } => Self::LastDump {
@@ -103,6 +129,26 @@ fn add_known(
         next = end;
     }
     add_known(runs, next..range.end, later, otherwise);
+}
+
+/// Gives the pages that were to be read their sources in the sorted list `compared`.
+pub(super) fn replace_read_runs(planned: &[Run], compared: &[Run]) -> Vec<Run> {
+    let mut runs = Vec::new();
+    for run in planned {
+        match run.source {
+            PageSource::Read => {
+                add_known(&mut runs, run.range.clone(), &[compared], Some(run.source))
+            }
+            _ => runs.push(run.clone()),
+        }
+    }
+    runs
+}
+
+/// Returns whether one of the sorted runs has an address.
+pub(super) fn has_address(runs: &[Run], address: u64) -> bool {
+    let found = runs.get(runs.partition_point(|run| run.range.end <= address));
+    found.is_some_and(|run| run.range.contains(&address))
 }
 
 /// Joins the runs of one area into the ranges without gaps.

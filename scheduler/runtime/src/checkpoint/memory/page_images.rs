@@ -1,7 +1,6 @@
 //! The images of one process's memory: the areas and pages that CRIU has listed, and the complete
 //! list that replaces them.
 
-use super::kernel::AddressSpace;
 use super::layout::{PageSource, Run, join_ranges};
 use crate::checkpoint::images::edits::Images;
 use crate::checkpoint::images::format::{Image, Message};
@@ -9,9 +8,7 @@ use crate::userfault::PAGE;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Tags of `mm_entry` and of its `vma_entry`.
 const AREAS: u32 = 14;
@@ -38,11 +35,6 @@ const FLAGS: u32 = 4;
 const PAGE_COUNT: u32 = 5;
 const PRESENT: u64 = 4;
 const MAX_ENTRY_BYTES: u64 = 64 << 20;
-/// Small enough to stay in the processor's cache between the read and the write.
-const BATCH_BYTES: u64 = 256 << 10;
-/// A further thread is worth its start for this many batches.
-const BATCHES_PER_THREAD: usize = 16;
-const MAX_THREADS: usize = 4;
 
 /// A private area of memory.
 pub(super) struct Area {
@@ -106,18 +98,17 @@ impl PageImages {
         })
     }
 
-    /// Lists all runs in the pagemap, and fills the file of pages with those that have to be read.
-    /// Returns the places of all pages in the whole image.
-    pub(super) fn replace(
+    /// Replaces CRIU's file of pages with an empty one.
+    pub(super) fn create_file(&self, dir: &Path) -> io::Result<File> {
+        File::create(dir.join(format!("pages-{}.img", self.id)))
+    }
+
+    /// Lists all runs in the pagemap. Returns the places of all pages in the whole image.
+    pub(super) fn replace_pagemap(
         mut self,
         dir: &Path,
-        space: &AddressSpace,
         areas: &[Vec<Run>],
     ) -> io::Result<Vec<Run>> {
-        let to_read = areas.iter().flatten();
-        let to_read = to_read.filter(|run| run.source == PageSource::Read);
-        let file = File::create(dir.join(format!("pages-{}.img", self.id)))?;
-        copy_pages(space, to_read.map(|run| run.range.clone()), &file)?;
         let (mut places, mut offset) = (Vec::new(), 0);
         for range in areas.iter().flat_map(|runs| join_ranges(runs)) {
             for start in range.clone().step_by(MAX_ENTRY_BYTES as usize) {
@@ -137,66 +128,4 @@ impl PageImages {
         fs::write(dir.join(&self.pagemap_name), self.pagemap.encode())?;
         Ok(places)
     }
-}
-
-/// Writes the contents of ranges into a file, one after the other.
-fn copy_pages(
-    space: &AddressSpace,
-    ranges: impl Iterator<Item = Range<u64>>,
-    file: &File,
-) -> io::Result<()> {
-    let (batches, next) = (split_into_batches(ranges), AtomicUsize::new(0));
-    let copy = || {
-        let mut buffer = Vec::new();
-        loop {
-            let number = next.fetch_add(1, Ordering::Relaxed);
-            let Some(batch) = batches.get(number) else {
-                return Ok(());
-            };
-            let len = batch.iter().map(|r| r.end - r.start).sum::<u64>() as usize;
-            if buffer.len() < len {
-                buffer = vec![0; len];
-            }
-            let mut free = &mut buffer[..];
-            for range in batch {
-                let (part, rest) = free.split_at_mut((range.end - range.start) as usize);
-                let read = space.read(range.start, part);
-                read.map_err(|e| io::Error::other(format!("at {:#x}: {e}", range.start)))?;
-                free = rest;
-            }
-            file.write_all_at(&buffer[..len], number as u64 * BATCH_BYTES)?;
-        }
-    };
-    let wanted = (batches.len() / BATCHES_PER_THREAD).min(MAX_THREADS);
-    if wanted < 2 {
-        return copy();
-    }
-    let threads = std::thread::available_parallelism().map_or(1, |cores| wanted.min(cores.get()));
-    std::thread::scope(|scope| {
-        let start = |_| std::thread::Builder::new().spawn_scoped(scope, copy).ok();
-        let helpers: Vec<_> = (1..threads).filter_map(start).collect();
-        let own = copy();
-        let others = helpers.into_iter().map(|helper| helper.join());
-        let others = others.map(|result| result.unwrap_or_else(|p| std::panic::resume_unwind(p)));
-        others.collect::<io::Result<()>>().and(own)
-    })
-}
-
-/// Groups ranges so that all groups but the last have exactly [`BATCH_BYTES`].
-fn split_into_batches(ranges: impl Iterator<Item = Range<u64>>) -> Vec<Vec<Range<u64>>> {
-    let (mut batches, mut batch, mut room) = (Vec::new(), Vec::new(), BATCH_BYTES);
-    for mut range in ranges {
-        while !range.is_empty() {
-            let len = room.min(range.end - range.start);
-            batch.push(range.start..range.start + len);
-            range.start += len;
-            room -= len;
-            if room == 0 {
-                batches.push(std::mem::take(&mut batch));
-                room = BATCH_BYTES;
-            }
-        }
-    }
-    batches.push(batch);
-    batches
 }

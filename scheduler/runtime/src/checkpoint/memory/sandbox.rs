@@ -1,15 +1,20 @@
 //! Completes the memory images of all processes of a frozen sandbox, and remembers them for the
 //! next dump.
 
+use super::comparison::{PrintedRun, describe_dump, describe_packs};
 use super::kernel::{AddressSpace, OwnPages, Tracker};
-use super::layout::{Known, PagePart, PageSource, Run, list_parts, plan_area};
+use super::layout::{Known, ListedPages, PagePart, PageSource, Run, StoredRun};
+use super::layout::{has_address, list_parts, plan_area, replace_read_runs};
+use super::page_copy::{Comparison, copy_changed_pages, copy_pages};
 use super::page_images::{Area, PageImages};
+use super::sandbox_prints::{SandboxPrints, WrittenPages};
 use super::trackers::create_trackers;
 use crate::checkpoint::criu::freezer::is_stopped;
 use crate::checkpoint::criu::target::CriuTarget;
 use crate::checkpoint::images::edits::{Images, tree};
 use crate::checkpoint::images::size::read_own_memory;
 use crate::config::SandboxName;
+use crate::fingerprints::{Fingerprinter, PackPrints};
 use crate::processes::read_start_ticks;
 use crate::shortcuts::Shortcut;
 use parking_lot::Mutex;
@@ -51,21 +56,20 @@ pub struct DumpedPages {
     pub images: BTreeMap<u32, Vec<PagePart>>,
 }
 
-/// Pages of a restored process that lie in one stored pack.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct StoredRun {
-    pub(crate) address: u64,
-    pub(crate) len: u64,
-    pub(crate) pack: [u8; 32],
-    pub(crate) offset: u32,
+/// The pages of a sandbox that its page server knows.
+pub(crate) struct ServedPages<'a> {
+    /// Sorted runs. A page has the listed content unless it is present and written.
+    pub(crate) listed: &'a ListedPages,
+    /// Those of the listed pages that it has placed without protection.
+    pub(crate) prints: PackPrints,
 }
 
-/// Sorted runs, by the pid inside. A page has the listed content unless it is present and written.
-pub(crate) type ListedPages = BTreeMap<i32, Vec<StoredRun>>;
-
-/// The trackers of all sandboxes of a host. Cheap to clone.
+/// The trackers and fingerprints of all sandboxes of a host. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct TrackedMemory(Arc<Mutex<HashMap<SandboxName, LastDump>>>);
+pub(crate) struct TrackedMemory {
+    dumps: Arc<Mutex<HashMap<SandboxName, LastDump>>>,
+    prints: Arc<Mutex<HashMap<SandboxName, SandboxPrints>>>,
+}
 
 struct LastDump {
     serial: DumpSerial,
@@ -78,7 +82,10 @@ struct LastDump {
 struct History {
     tracker: Option<Tracker>,
     cannot_track: bool,
+    /// The places of its pages, for the marks of a tracker.
     places: Vec<Run>,
+    /// The pages that were read, on a host without write tracking.
+    printed: Vec<PrintedRun>,
 }
 
 /// A process of the present dump.
@@ -111,11 +118,12 @@ impl TrackedMemory {
         &self,
         target: &CriuTarget,
         pids: &BTreeMap<i32, i32>,
-        listed: &ListedPages,
+        served: &ServedPages<'_>,
         reuse: Reuse,
     ) -> io::Result<DumpedPages> {
         // Taken out first: once any mark is cleared, the last dump no longer fits the marks.
-        let last = self.0.lock().remove(&target.record.name);
+        let last = self.dumps.lock().remove(&target.record.name);
+        let (printer, mut written) = self.take_prints(&target.record.name);
         let is_reused = last
             .as_ref()
             .is_some_and(|l| reuse == Reuse::Stored(Some(l.serial)));
@@ -129,9 +137,20 @@ impl TrackedMemory {
             }
             let (id, pid) = (process.images.id, process.pid);
             let key = (process.host_pid, process.start_ticks);
-            let listed = listed.get(&pid).into_iter().flatten();
-            let listed: Vec<Run> = listed.map(|run| run.to_run(reuse)).collect();
-            let (parts, history) = process.complete(target, &listed).map_err(|e| {
+            let listed = served.listed.get(&pid).map_or(&[][..], Vec::as_slice);
+            let printed = std::mem::take(&mut process.history.printed);
+            let mut stored = Vec::from_iter(is_reused.then_some(printed));
+            if reuse != Reuse::Nothing {
+                stored.extend([describe_packs(listed, &served.prints), written.take(pid)]);
+            }
+            stored.retain(|list| !list.is_empty());
+            let comparison = Comparison {
+                printer: &printer,
+                stored: &stored,
+            };
+            let listed: Vec<Run> = listed.iter().map(|run| run.to_run(reuse)).collect();
+            let completed = process.complete(target, &listed, &comparison);
+            let (parts, history) = completed.map_err(|e| {
                 io::Error::other(format!("cannot save the memory of process {pid}: {e}"))
             })?;
             dumped.images.insert(id, parts);
@@ -141,14 +160,38 @@ impl TrackedMemory {
             serial: dumped.serial,
             processes: histories,
         };
-        self.0.lock().insert(target.record.name.clone(), last);
+        self.dumps.lock().insert(target.record.name.clone(), last);
         Ok(dumped)
+    }
+
+    /// Only the first dump rests on the restored one, so the written pages are taken out.
+    fn take_prints(&self, name: &SandboxName) -> (Fingerprinter, WrittenPages) {
+        let mut all = self.prints.lock();
+        let prints = (all.entry(name.clone())).or_insert_with(SandboxPrints::draw_key);
+        let written = std::mem::take(&mut prints.written);
+        (Fingerprinter::new(prints.key), written)
+    }
+
+    pub(super) fn note_restore(&self, name: &SandboxName, prints: SandboxPrints) {
+        self.prints.lock().insert(name.clone(), prints);
+    }
+
+    /// Returns whether a page server takes fingerprints with the key of this daemon.
+    pub(super) fn has_printing_server(&self, name: &SandboxName) -> bool {
+        (self.prints.lock().get(name)).is_some_and(|prints| prints.has_server)
+    }
+
+    /// Makes the next dump copy the pages that the restore has written.
+    pub(crate) fn forget_written_pages(&self, name: &SandboxName) {
+        if let Some(prints) = self.prints.lock().get_mut(name) {
+            prints.written = WrittenPages::default();
+        }
     }
 
     /// Tracks areas that a page server has let go, and that are unchanged since the last dump.
     /// After a failure, the next dump reads them.
     pub(crate) fn track_areas(&self, name: &SandboxName, host_pid: i32, areas: &[Range<u64>]) {
-        let Some(last) = self.0.lock().remove(name) else {
+        let Some(last) = self.dumps.lock().remove(name) else {
             return;
         };
         let history = read_start_ticks(host_pid).and_then(|t| last.processes.get(&(host_pid, t)));
@@ -159,13 +202,14 @@ impl TrackedMemory {
                 let _ = space.protect_pages(area);
             }
         }
-        self.0.lock().insert(name.clone(), last);
+        self.dumps.lock().insert(name.clone(), last);
     }
 
-    /// Closes the trackers of a sandbox that has ended.
+    /// Closes the trackers of a sandbox, and drops its fingerprints.
     pub(crate) fn forget(&self, name: &SandboxName) {
         // Dropped after the lock.
-        let _last = self.0.lock().remove(name);
+        let _last = self.dumps.lock().remove(name);
+        let _prints = self.prints.lock().remove(name);
     }
 }
 
@@ -250,12 +294,56 @@ impl Process {
             && !is_stopped(self.host_pid)
     }
 
-    fn complete(self, target: &CriuTarget, listed: &[Run]) -> io::Result<(Vec<PagePart>, History)> {
+    fn complete(
+        self,
+        target: &CriuTarget,
+        listed: &[Run],
+        comparison: &Comparison<'_>,
+    ) -> io::Result<(Vec<PagePart>, History)> {
         let space = AddressSpace::open(self.host_pid)?;
+        let has_tracking = target.shortcuts.is_on(Shortcut::WriteTracking);
+        let mut areas = self.plan_areas(&space, listed, has_tracking)?;
+        let to_read = areas.iter().flatten();
+        let to_read = to_read.filter(|run| run.source == PageSource::Read);
+        let to_read = to_read.map(|run| run.range.clone());
+        let file = self.images.create_file(&target.images)?;
+        let mut prints = Vec::new();
+        if has_tracking && comparison.stored.is_empty() {
+            copy_pages(&space, to_read, &file)?;
+        } else {
+            let compared = copy_changed_pages(&space, to_read, &file, comparison)?;
+            for runs in &mut areas {
+                *runs = replace_read_runs(runs, &compared.runs);
+            }
+            if !has_tracking {
+                prints = compared.prints;
+            }
+        }
+        let places = self.images.replace_pagemap(&target.images, &areas)?;
+        let history = History {
+            printed: describe_dump(prints, &places),
+            places,
+            ..self.history
+        };
+        Ok((list_parts(areas.iter().flatten()), history))
+    }
+
+    /// Lists the runs of each area that has pages, by ascending address.
+    fn plan_areas(
+        &self,
+        space: &AddressSpace,
+        listed: &[Run],
+        has_tracking: bool,
+    ) -> io::Result<Vec<Vec<Run>>> {
         let last_dump = &self.history.places;
         let mut areas = Vec::new();
         for area in &self.images.areas {
-            let own = self.scan_area(&space, area)?;
+            let own = if has_tracking {
+                self.scan_area(space, area)?
+            } else {
+                let has_other_content = |address| area.is_of_file || has_address(listed, address);
+                space.list_untracked_pages(&area.range, has_other_content)?
+            };
             areas.push(plan_area(&area.range, &own, Known { listed, last_dump }));
         }
         areas.extend(self.images.others.iter().cloned().map(|range| {
@@ -264,11 +352,7 @@ impl Process {
         }));
         areas.retain(|runs| !runs.is_empty());
         areas.sort_by_key(|runs| runs[0].range.start);
-        let history = History {
-            places: self.images.replace(&target.images, &space, &areas)?,
-            ..self.history
-        };
-        Ok((list_parts(areas.iter().flatten()), history))
+        Ok(areas)
     }
 
     /// Lists the own pages of an area, and starts a new interval of its tracking.

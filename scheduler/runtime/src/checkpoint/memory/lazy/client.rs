@@ -2,12 +2,15 @@
 
 use crate::checkpoint::criu::target::CriuTarget;
 use crate::checkpoint::frozen::sandbox::{open_path, own_link};
-use crate::checkpoint::memory::{ListedPages, StoredRun};
+use crate::checkpoint::memory::layout::{ListedPages, StoredRun};
+use crate::checkpoint::memory::sandbox::ServedPages;
 use crate::error::{Context, Result, SandboxError};
-use crate::page_server::job::{self, FAILURE_FILE, Listing, NEEDED_FILE, PackSlice, Request};
+use crate::fingerprints::PackPrints;
+use crate::page_server::job::{self, FAILURE_FILE, Listing, NEEDED_FILE, Request};
 use crate::processes::read_process;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
+use serde::de::DeserializeOwned;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
@@ -74,31 +77,37 @@ impl ServedMemory {
     /// Call it before each run of CRIU: pages may arrive afterwards, but none can leave.
     pub(crate) fn list(target: &CriuTarget) -> Result<Self> {
         let Listing { packs, processes } = ask_server(target, Request::List)?;
-        let convert = |slice: &PackSlice| StoredRun {
-            address: slice.offset,
-            len: slice.len.into(),
-            pack: packs[slice.pack as usize],
-            offset: slice.pack_offset,
-        };
+        let convert = |slice| StoredRun::of_slice(slice, &packs);
         let (mut listed, mut complete) = (ListedPages::new(), Vec::new());
-        for process in processes {
+        for process in &processes {
             let ended = || SandboxError::NotRunning(target.record.name.to_string());
             let pid = read_process(process.host_pid).ok_or_else(ended)?.inside_pid;
             listed.insert(pid, process.pages.iter().map(convert).collect());
             complete.extend(
                 process
                     .complete_areas
+                    .clone()
                     .map(|areas| (process.host_pid, areas)),
             );
         }
         Ok(Self { listed, complete })
     }
 
+    /// Call it after CRIU, so that the pages which came meanwhile have fingerprints too.
+    pub(crate) fn take_pages(&self, target: &CriuTarget) -> Result<ServedPages<'_>> {
+        let mut prints = PackPrints::default();
+        if target.memory.has_printing_server(&target.record.name) {
+            prints = ask_server(target, Request::TakePrints)?;
+        }
+        let listed = &self.listed;
+        Ok(ServedPages { listed, prints })
+    }
+
     /// Takes the processes that have all their pages from the server, and lets their trackers go
     /// on. Call it after a dump, in the same freeze.
     pub(crate) fn release_complete(&self, target: &CriuTarget) -> Result<()> {
         if !self.complete.is_empty() {
-            ask_server(target, Request::ReleaseComplete)?;
+            ask_server::<Listing>(target, Request::ReleaseComplete)?;
         }
         for (host_pid, areas) in &self.complete {
             target
@@ -111,13 +120,13 @@ impl ServedMemory {
 
 /// Lets the processes of a frozen sandbox get their remaining pages after `time`.
 pub(crate) fn fill_after(target: &CriuTarget, time: Duration) -> Result<()> {
-    ask_server(target, Request::FillAfter(time)).map(drop)
+    ask_server::<Listing>(target, Request::FillAfter(time)).map(drop)
 }
 
-/// Sends a request to the server of a frozen sandbox. Without a server, the listing is empty.
-fn ask_server(target: &CriuTarget, request: Request) -> Result<Listing> {
+/// Sends a request to the server of a frozen sandbox. Without a server, the response is empty.
+fn ask_server<T: Default + DeserializeOwned>(target: &CriuTarget, request: Request) -> Result<T> {
     let (bundle, time) = (&target.bundle, target.record.criu_timeout);
-    let ask = || -> io::Result<Listing> {
+    let ask = || -> io::Result<T> {
         // The address of a socket is too short for the bundle's path.
         let dir = open_path(bundle.join(job::DIR))?;
         let server = UnixStream::connect(own_link(&dir).join(job::SOCKET_FILE))?;
@@ -127,11 +136,11 @@ fn ask_server(target: &CriuTarget, request: Request) -> Result<Listing> {
     };
     let asked = match read_state(bundle)? {
         PageServerState::Serving(_) => ask(),
-        _ => Ok(Listing::default()),
+        _ => Ok(T::default()),
     };
     match (read_state(bundle)?, asked) {
         (PageServerState::Failed(reason), _) => Err(SandboxError::MemoryLost(reason)),
-        (PageServerState::Unneeded, _) => Ok(Listing::default()),
+        (PageServerState::Unneeded, _) => Ok(T::default()),
         (PageServerState::Serving(_), asked) => {
             asked.context(|| "the page server does not respond; it may wait for the store".into())
         }

@@ -3,13 +3,16 @@
 use crate::checkpoint::criu::target::CriuTarget;
 use crate::checkpoint::frozen::ptrace::StoppedThreads;
 use crate::checkpoint::frozen::sandbox::duplicate_from;
+use crate::checkpoint::memory::layout::StoredRun;
+use crate::checkpoint::memory::sandbox_prints::SandboxPrints;
+use crate::fingerprints::Fingerprinter;
 use crate::page_server::job::{self, Handover, Job, LazyMemory, LazyProcess, Start};
-use crate::page_server::packs::{PackDir, PackReader, Pause};
+use crate::page_server::packs::{PackDir, PackReader, Pause, locate_run};
 use crate::page_server::process::ARGUMENT;
 use crate::page_server::ranges::{Run, Runs};
 use crate::page_server::slots::SlotChannel;
-use crate::processes::read_process;
-use crate::userfault::{self, Userfault, list_present};
+use crate::pagemap::list_present;
+use crate::userfault::{self, Userfault, Writes};
 use rustix::fs::{FlockOperation, flock};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -26,6 +29,8 @@ use tokio::process::{Child, Command};
 
 /// The most bytes that are written into a process at once.
 const BATCH_BYTES: u64 = 1 << 20;
+/// A search for present pages reads through a smaller gap, and begins anew behind a larger one.
+const MAX_GAP_BYTES: u64 = 16 << 20;
 
 /// The memory that the images of a restore lack, and its source.
 #[derive(Debug, Clone)]
@@ -51,6 +56,7 @@ pub(crate) struct Handovers {
     time_limit: Duration,
     /// The pids inside of the processes that have all their pages.
     complete: BTreeSet<i32>,
+    prints: SandboxPrints,
 }
 
 impl Handovers {
@@ -87,6 +93,7 @@ impl Handovers {
             socket,
             time_limit: record.criu_timeout,
             complete: BTreeSet::new(),
+            prints: SandboxPrints::draw_key(),
         })
     }
 
@@ -96,8 +103,8 @@ impl Handovers {
         host_pids: &[i32],
         chosen: impl Fn(i32) -> bool,
     ) -> io::Result<()> {
-        for (index, host_pid) in self.find_processes(host_pids)? {
-            let process = &self.lazy.memory.processes[index];
+        let memory = self.lazy.memory.clone();
+        for (process, host_pid) in memory.processes.iter().zip(memory.find_pids(host_pids)?) {
             if chosen(process.pid) {
                 self.write_pages(process, host_pid, &process.runs)?;
                 self.complete.insert(process.pid);
@@ -109,19 +116,21 @@ impl Handovers {
     /// Registers the memory of the stopped processes, and waits until the server has them.
     pub(crate) fn finish(
         mut self,
+        target: &CriuTarget,
         init_pid: i32,
         host_pids: &[i32],
         stopped: &StoppedThreads,
     ) -> io::Result<()> {
         let device = OwnedFd::from(File::open(userfault::DEVICE)?);
         let (mut processes, mut descriptors) = (Vec::new(), Vec::new());
-        for (index, host_pid) in self.find_processes(host_pids)? {
-            let process = &self.lazy.memory.processes[index];
+        let (memory, writes) = (self.lazy.memory.clone(), target.shortcuts.choose_writes());
+        for (index, host_pid) in memory.find_pids(host_pids)?.into_iter().enumerate() {
+            let process = &memory.processes[index];
             if self.complete.contains(&process.pid) {
                 continue;
             }
             let registered = create_userfault(stopped, host_pid, &device)
-                .and_then(|userfault| userfault.register(&process.areas).map(|()| userfault));
+                .and_then(|own| own.register(&process.areas, writes).map(|()| own));
             let userfault = match registered {
                 Ok(userfault) => userfault,
                 // For example, the process may open no further file.
@@ -140,37 +149,34 @@ impl Handovers {
             descriptors.push(userfault);
         }
         let slots = self.lazy.slots.as_ref();
+        self.prints.has_server = writes == Writes::Untracked;
         let start = Start {
             daemon_pid: std::process::id() as i32,
             init_pid,
             processes,
             slot_fds: slots.map(|slots| [&slots.socket, &slots.memory].map(AsRawFd::as_raw_fd)),
+            key: self.prints.has_server.then_some(self.prints.key),
         };
         job::send(&self.socket, &start)?;
         job::receive::<()>(&self.socket)?;
         self.server = None;
+        let prints = std::mem::replace(&mut self.prints, SandboxPrints::draw_key());
+        target.memory.note_restore(&target.record.name, prints);
         Ok(())
     }
 
-    /// Returns the index and the host pid of each lazy process.
-    fn find_processes(&self, host_pids: &[i32]) -> io::Result<Vec<(usize, i32)>> {
-        let all = Vec::from_iter(host_pids.iter().filter_map(|pid| read_process(*pid)));
-        let find = |(index, lazy): (usize, &LazyProcess)| {
-            let found = all.iter().find(|process| process.inside_pid == lazy.pid);
-            let missing = || io::Error::other(format!("process {} is missing", lazy.pid));
-            Ok((index, found.ok_or_else(missing)?.pid))
-        };
-        let processes = self.lazy.memory.processes.iter();
-        processes.enumerate().map(find).collect()
-    }
-
     /// Fills the left-out pages that exist all the same, as neighbours in a huge page do.
-    fn overwrite_present(&self, process: &LazyProcess, pid: i32) -> io::Result<Vec<Range<u64>>> {
+    fn overwrite_present(
+        &mut self,
+        process: &LazyProcess,
+        pid: i32,
+    ) -> io::Result<Vec<Range<u64>>> {
         let owed: Runs = process.runs.iter().copied().collect();
         let mut runs = Vec::new();
-        let span = process.areas.first().zip(process.areas.last());
-        if let Some((first, last)) = span {
-            for present in list_present(pid, &(first.start..last.end))? {
+        let sorted = Vec::from_iter(owed.iter());
+        for near in sorted.chunk_by(|a, b| b.address - a.range().end <= MAX_GAP_BYTES) {
+            let span = near[0].address..near[near.len() - 1].range().end;
+            for present in list_present(pid, &span)? {
                 runs.extend(owed.find(present));
             }
         }
@@ -178,7 +184,7 @@ impl Handovers {
         Ok(runs.iter().map(Run::range).collect())
     }
 
-    fn write_pages(&self, process: &LazyProcess, pid: i32, runs: &[Run]) -> io::Result<()> {
+    fn write_pages(&mut self, process: &LazyProcess, pid: i32, runs: &[Run]) -> io::Result<()> {
         if runs.is_empty() {
             return Ok(());
         }
@@ -208,8 +214,26 @@ impl Handovers {
                 packs.wait_for_page(&process.slices, run.offset + done)?;
                 let len = packs.read(&process.slices, run.offset + done, batch)?;
                 memory.write_all_at(&batch[..len], run.address + done)?;
+                let written = Run {
+                    address: run.address + done,
+                    len: len as u64,
+                    offset: run.offset + done,
+                };
+                self.note_written(process, written, &batch[..len])?;
                 done += len as u64;
             }
+        }
+        Ok(())
+    }
+
+    /// The server does not list these pages, so the next dump knows them by their fingerprints.
+    fn note_written(&mut self, process: &LazyProcess, run: Run, pages: &[u8]) -> io::Result<()> {
+        let (printer, mut slices) = (Fingerprinter::new(self.prints.key), Vec::new());
+        locate_run(&process.slices, run, &mut slices)?;
+        for slice in &slices {
+            let stored = StoredRun::of_slice(slice, &self.lazy.memory.packs);
+            let pages = &pages[(stored.address - run.address) as usize..][..stored.len as usize];
+            (self.prints.written).note(process.pid, stored, &printer.print_pages(pages));
         }
         Ok(())
     }

@@ -74,6 +74,15 @@ pub struct LazyPlan {
     pub replaced: StoredImages,
 }
 
+/// The way in which restored processes get the planned pages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Delivery {
+    /// From a page server.
+    Lazy,
+    /// By writes of the host, which some kernels allow only in writable areas.
+    Eager,
+}
+
 /// A process whose memory is split.
 struct Split {
     process: LazyProcess,
@@ -92,11 +101,11 @@ impl StoredImages {
                 .any(|p| name.starts_with(p))
     }
 
-    /// Plans a lazy restore, unless that would leave out less than `least_bytes`.
-    pub fn plan(&self, least_bytes: u64) -> io::Result<Option<LazyPlan>> {
+    /// Plans a restore, unless that would leave out less than `least_bytes`.
+    pub fn plan(&self, least_bytes: u64, delivery: Delivery) -> io::Result<Option<LazyPlan>> {
         let mut splits = Vec::new();
         for entry in self.decode(tree::NAME)?.entries {
-            splits.extend(self.split_process(&entry)?);
+            splits.extend(self.split_process(&entry, delivery)?);
         }
         splits.retain(|split| split.count_bytes() >= LEAST_PROCESS_BYTES.min(least_bytes).max(1));
         splits.sort_by_key(|split| std::cmp::Reverse(split.count_bytes()));
@@ -133,7 +142,7 @@ impl StoredImages {
     }
 
     /// Returns nothing for a process that has to get all its memory from CRIU.
-    fn split_process(&self, entry: &Message) -> io::Result<Option<Split>> {
+    fn split_process(&self, entry: &Message, delivery: Delivery) -> io::Result<Option<Split>> {
         let pid = entry.number(tree::PID) as i32;
         // A zombie has no memory, and a process without its main thread has no core of its name.
         let has = |name: String| self.descriptions.contains_key(&name);
@@ -142,7 +151,9 @@ impl StoredImages {
         }
         let memory = self.decode_entry(&format!("mm-{pid}.img"))?;
         let areas = memory.messages(mm::AREAS)?.into_iter().filter(can_be_lazy);
+        let is_writable = |a: &Message| a.number(mm::PROTECTION) & libc::PROT_WRITE as u64 != 0;
         let areas: Vec<_> = areas
+            .filter(|area| delivery == Delivery::Lazy || is_writable(area))
             .map(|a| a.number(mm::START)..a.number(mm::END))
             .collect();
         let mut lazy: Runs = areas.iter().map(Run::of_range).collect();

@@ -18,7 +18,7 @@ from launcher import wait_until
 IMAGE = "base"
 E2B_KEY = "e2b_" + "0123456789" * 4
 HOST_OPTIONS = (
-    "--without-shortcut=write-tracking,lazy-memory,shared-contents",
+    "--without-shortcut=write-tracking,shared-contents",
     "--image-fetch=used",
     "--registries=none",
     f"--e2b-key={E2B_KEY}",

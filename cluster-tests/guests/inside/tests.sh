@@ -53,6 +53,12 @@ step_shortcuts() {
         images::pulls::pulled_layers_are_fetched_once_and_sandboxes_outlive_their_tag \
         forks::lazy_memory::forks_share_one_staging_and_need_no_shortcut \
         forks::lazy_memory::process_gets_all_pages_before_its_memory_is_searched_for_databases \
+        forks::lazy_memory::fork_finds_its_memory_whatever_it_does_and_so_does_the_next_generation \
+        forks::lazy_memory::sandbox_ends_and_is_restored_if_its_page_server_or_the_guard_is_killed \
+        forks::lazy_memory::process_waits_for_pages_while_the_daemon_is_dead_and_while_it_is_frozen \
+        forks::lazy_memory::page_server_ends_when_all_pages_are_there_and_no_turn_sends_them_again \
+        forks::lazy_memory::workers_of_a_lazy_process_share_its_memory \
+        forks::lazy_memory::eager::fork_has_its_memory_at_once_and_so_does_the_next_generation \
         recovery::memory_pages::turns_send_only_changed_pages_and_restore_all \
         recovery::memory_pages::host_without_shortcuts_says_so_and_sends_only_changed_pages \
         recovery::large_files::turn_reads_only_changed_ranges_also_after_a_restore_or_fork

@@ -225,6 +225,7 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
         insert_operation(&mut script.steps, Operation::ExpireByRule, 10, random);
         let random = &mut Random::new(seed.rotate_left(24) ^ 122);
         insert_operation(&mut script.steps, Operation::FollowIntoFork, 8, random);
+        choose_way_of_memory(&mut script.setup, seed);
     }
     let setup = &mut script.setup;
     if version >= Version::V0_6 && setup.store_nodes == 0 && seed % 3 == 1 {
@@ -240,6 +241,20 @@ fn insert_operation(steps: &mut Vec<Step>, operation: Operation, rarity: u64, ra
         let is_fault = matches!(step.operation, Operation::Fault(_));
         if random.one_in(if is_fault { rarity } else { 200 }) {
             steps.push(Step { operation, ..step });
+        }
+    }
+}
+
+/// A quarter of the seeds handle memory as on Linux 6.1, and a quarter as without userfaultfd.
+fn choose_way_of_memory(setup: &mut Setup, seed: u64) {
+    let options = [
+        "--without-shortcut=write-tracking",
+        "--without-shortcut=lazy-memory",
+    ];
+    let random = &mut Random::new(seed.rotate_left(24) ^ 121);
+    for option in &options[..*random.pick(&[0, 0, 1, 2])] {
+        if !setup.host_options.iter().any(|own| own == option) {
+            setup.host_options.push((*option).into());
         }
     }
 }

@@ -104,6 +104,22 @@ pub fn run(plan: &Plan, report: impl Fn(&str) + Sync) -> Result<Counts> {
     total.into_inner().map_err(|_| anyhow!("a job panicked"))
 }
 
+/// Returns the options of a seed's host.
+fn choose_options(seed: u64) -> Vec<&'static str> {
+    let mut options = Vec::new();
+    // Odd seeds keep even small areas of memory, and small files, out of the staging.
+    if seed % 2 == 1 {
+        options.extend(["--lazy-memory-from=0", "--lazy-files-from=0"]);
+    }
+    // Memory goes the way of this kernel, of Linux 6.1, or of a kernel without userfaultfd.
+    match seed % 3 {
+        0 => {}
+        1 => options.push("--without-shortcut=write-tracking"),
+        _ => options.push("--without-shortcut=write-tracking,lazy-memory"),
+    }
+    options
+}
+
 /// One seed under way. Errors of its methods are findings.
 struct SeedRun<'a> {
     plan: &'a Plan,
@@ -121,12 +137,7 @@ impl<'a> SeedRun<'a> {
     fn new(plan: &'a Plan, seed: u64, total: &'a Mutex<Counts>) -> Self {
         let host = match &plan.release {
             Some(commit) => TestHost::of_release(&Release::find(commit)),
-            // Odd seeds fetch even small areas of memory only when they are touched.
-            None if seed % 2 == 1 => TestHost::with_options([
-                "--lazy-memory-from=0".into(),
-                "--lazy-files-from=0".into(),
-            ]),
-            None => TestHost::new(),
+            None => TestHost::with_options(choose_options(seed).into_iter().map(Into::into)),
         };
         Self {
             plan,

@@ -4,6 +4,7 @@ use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::counter::start_counter;
 use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, TestHost, wait_until};
+use tidepool_proto::api::ExecState;
 use tidepool_proto::api::files::FileQuery;
 
 use super::{read_mask, run};
@@ -99,6 +100,25 @@ fn failover_masks_if_it_takes_back_what_a_client_has_seen() {
     create("port", "");
     start_counter(host, "port");
     drop(host.api().ask(calls::open_port("port", 8000)).unwrap());
+    create("left", "");
+    let left = [
+        "exec",
+        "left",
+        "--checkpoint-every=never",
+        "--",
+        "sleep",
+        "9999",
+    ];
+    let mut client = host.command(left).spawn().unwrap();
+    let list_states = || host.api().ask(calls::list_execs("left")).unwrap();
+    wait_until("it runs", || {
+        host.api().ask(calls::list_jobs("left")).unwrap().len() == 1
+    });
+    client.kill().unwrap();
+    client.wait().unwrap();
+    wait_until("it is detached", || {
+        list_states()[0].state == ExecState::Detached
+    });
     create("polled", "");
     host.exec("polled", TICKER);
     let id = id_of(&run(host, "sandbox show polled"));
@@ -118,6 +138,7 @@ fn failover_masks_if_it_takes_back_what_a_client_has_seen() {
         "moved",
         "in-memory",
         "port",
+        "left",
     ] {
         assert_eq!(read_mask(host, name), ["changes_lost"], "{name}");
     }

@@ -131,6 +131,9 @@ class Api:
     def note_holdup(self, since: float) -> None:
         """A handle tells its sandbox that no host has answered since this time."""
 
+    def note_lost_command(self) -> None:
+        """A handle masks its sandbox, since a command has lost both its host and its caller."""
+
     def skip_endpoint(self, failed: Endpoint, *, is_down: bool = True) -> None:
         self.hosts.skip(failed, is_down=is_down)
 
@@ -155,6 +158,8 @@ class Retry:
         self._delay_s = FIRST_DELAY_S
         self._failures = 0
         self._seemed_dead = False
+        self.has_unsaved_command = False
+        """The request has started a command that only a further try would bring back."""
 
     def note_progress(self) -> None:
         """Exempts this try from the time limit: its stream may rightly last for hours."""
@@ -168,6 +173,16 @@ class Retry:
         self._has_progress = False
 
     async def __aexit__(self, _type: object, error: BaseException | None, _trace: object) -> bool:
+        is_repeated = False
+        is_cut = isinstance(error, TRANSIENT_ERRORS) or not self._has_progress
+        try:
+            is_repeated = await self._judge_error(error)
+        finally:
+            if self.has_unsaved_command and is_cut and not is_repeated and is_cancelled():
+                self._api.note_lost_command()
+        return is_repeated
+
+    async def _judge_error(self, error: BaseException | None) -> bool:
         if not isinstance(error, TRANSIENT_ERRORS):
             return False
         lacks_room = isinstance(error, UnavailableError) and error.reason == "no_room"
@@ -243,6 +258,11 @@ class Retry:
         seemed_dead_before = self._seemed_dead
         self._seemed_dead = parse_record(SandboxInfo, info).needs_restore
         return seemed_dead_before and self._seemed_dead
+
+
+def is_cancelled() -> bool:
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
 
 
 def describe_cut_answer(message: str) -> UnavailableError:

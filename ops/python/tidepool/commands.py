@@ -116,6 +116,7 @@ class AsyncCommand:
                     for event in progress.take_new(line):
                         self._is_saved = self._request.get("background", False)
                         if isinstance(event, Started):
+                            retry.has_unsaved_command = not self._is_saved
                             own += await self._note_start(event)
                         elif isinstance(event, Exit):
                             if progress.has_gap and not may_be_late:

@@ -15,7 +15,14 @@ from .api import Api
 from .changes import REPLAYED_HEADER, Change
 from .errors import ConflictError, MaskedError, TidepoolError
 from .holdups import Holdup
-from .incidents import REPLAY_AFTER_CHANGE, UNKNOWN_MASK, Incident, SeenIncidents, parse_incidents
+from .incidents import (
+    LOST_COMMAND,
+    REPLAY_AFTER_CHANGE,
+    UNKNOWN_MASK,
+    Incident,
+    SeenIncidents,
+    parse_incidents,
+)
 from .owners import OWNER_HEADER
 from .records import Json
 
@@ -37,6 +44,7 @@ class SandboxApi(Api):
         self.seen = SeenIncidents(sandbox_id)
         self._id = sandbox_id
         self._holdup = Holdup()
+        self._has_lost_command = False
 
     def __reduce__(self) -> tuple[object, ...]:
         return SandboxApi, (self.base, self._id), (self.owner, self.seen)
@@ -63,6 +71,10 @@ class SandboxApi(Api):
     def note_holdup(self, since: float) -> None:
         self._holdup.add(since)
 
+    def note_lost_command(self) -> None:
+        self.seen.add([LOST_COMMAND])
+        self._has_lost_command = True
+
     def note_description(self, info: Json) -> None:
         self._labels = info.get("labels", self._labels)
         mask = parse_incidents(info, "mask")
@@ -74,6 +86,9 @@ class SandboxApi(Api):
     async def open(
         self, method: str, path: str, *, change: Change | None = None, **options: Any
     ) -> AsyncIterator[httpx.Response]:
+        if self._has_lost_command:
+            self._has_lost_command = False
+            await self.add_to_mask(LOST_COMMAND)
         if change and not change.key and not change.is_harmless:
             # It may take effect even if it fails.
             self.seen.note_change_without_key()

@@ -51,6 +51,9 @@ LOST_OUTPUT = Incident(
 REPLAY_AFTER_CHANGE = Incident(
     "replay", True, "a used key has replayed its result after a new change without a key"
 )
+LOST_COMMAND = Incident(
+    "changes_lost", True, "a command was cancelled after its host was lost, and did not run again"
+)
 UNKNOWN_MASK = Incident("mask_unknown", True, "the host could not look for incidents in time")
 # A later mask without these kinds proves that they are over.
 PASSING_KINDS = (UNKNOWN_MASK.kind, "model_unreachable")

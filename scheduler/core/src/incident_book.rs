@@ -80,6 +80,7 @@ pub struct Page {
     leaves_unreported: bool,
     /// The commit reports all incidents up to this place.
     reports_up_to: Bookmark,
+    newest: Bookmark,
 }
 
 impl Page {
@@ -111,6 +112,8 @@ pub struct IncidentBook {
     newest: Bookmark,
     /// A result has reported the entries up to this place.
     reported: Bookmark,
+    /// The store has the entries up to this place.
+    committed: Bookmark,
     /// The highest turn that the store may have, even if its commit has seemed to fail.
     last_turn: TurnNo,
 }
@@ -151,6 +154,7 @@ impl IncidentBook {
         book.note_all(mask);
         book.reported = book.newest;
         book.note_all(unreported);
+        book.committed = book.newest;
         book
     }
 
@@ -237,6 +241,7 @@ impl IncidentBook {
             mask: self.mask.clone(),
             incidents: end.map_or_else(|| self.list_unreported(), |end| self.list_for_result(end)),
             leaves_unreported: !is_read && self.iter_since(self.reported).next().is_some(),
+            newest: self.newest,
             reports_up_to: if is_read { self.newest } else { self.reported },
         }
     }
@@ -244,6 +249,13 @@ impl IncidentBook {
     /// Notes that the store has confirmed the turn of a page.
     pub fn note_commit(&mut self, page: &Page) {
         self.reported = self.reported.max(page.reports_up_to);
+        self.committed = self.committed.max(page.newest);
+    }
+
+    /// Returns a lasting masked incident that the death of the host would lose.
+    pub fn find_uncommitted(&self) -> Option<Incident> {
+        let is_lasting = |own: &&Incident| own.masked && own.kind != LIFTABLE;
+        self.iter_since(self.committed).find(is_lasting).cloned()
     }
 
     /// Brings `saved` up to date while no turn is under way. Returns whether it has to be written:

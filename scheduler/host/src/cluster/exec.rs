@@ -18,7 +18,8 @@ use tidepool_scheduler_core::lost_time::judge_restarts;
 use tokio::sync::mpsc;
 
 use crate::cluster::held_requests::{
-    HeldRequest, SILENCE, mask_sandbox, mask_when_running, wait_for_departure,
+    HeldRequest, SILENCE, guard_detached_command, mask_sandbox, mask_when_running,
+    wait_for_departure,
 };
 use crate::error::{HostError, Result};
 use crate::host::Host;
@@ -53,6 +54,8 @@ pub(crate) struct ExecRelay {
     held: Option<HeldRequest>,
     /// The first and the last time at which the command has started from its beginning.
     starts: Option<(Instant, Instant)>,
+    /// The other host at which the command has started last, until its result.
+    runs_at: Option<std::net::SocketAddr>,
 }
 
 /// The outcome of one attempt to run the command. Final errors are returned as `Err` instead.
@@ -82,6 +85,7 @@ impl ExecRelay {
             has_started: false,
             held: None,
             starts: None,
+            runs_at: None,
         }
     }
 
@@ -125,6 +129,13 @@ impl ExecRelay {
         self.follow_command().await;
         if let Some(incident) = self.take_lost_time() {
             mask_when_running(&self.host, &self.sandbox, incident);
+        }
+        drop(self.held);
+        let is_left = self.tx.is_closed();
+        drop(self.tx);
+        let goes_on = is_left && !self.request.background && !self.request.is_interactive();
+        if let Some(addr) = self.runs_at.filter(|_| goes_on) {
+            guard_detached_command(&self.host, &self.sandbox, &self.request.key, addr).await;
         }
     }
 
@@ -232,6 +243,7 @@ impl ExecRelay {
                 Some(ExecEvent::Error { error }) => error,
                 Some(event) => {
                     started |= matches!(event, ExecEvent::Started { .. });
+                    self.runs_at = None;
                     if self.pass_on(event).await {
                         return Ok(Attempt::Done);
                     }
@@ -293,6 +305,7 @@ impl ExecRelay {
             // The answer from a kept location proves that its sandbox still has the name.
             if matches!(&event, Some(Ok(event)) if !matches!(event, ExecEvent::Error { .. })) {
                 self.sandbox.bind(remote.id);
+                self.runs_at = Some(remote.addr);
             }
             let error = match event {
                 Some(Ok(ExecEvent::Error { error })) => {
@@ -327,6 +340,7 @@ impl ExecRelay {
         let is_last = matches!(event, ExecEvent::Exit { .. });
         self.has_started |= matches!(event, ExecEvent::Started { .. });
         self.end_wait();
+        self.runs_at.take_if(|_| is_last);
         if let ExecEvent::Started {
             replayed, resumed, ..
         } = event

@@ -2,6 +2,7 @@
 //! that time with the request, or by a mask if the request ends first. `exec.rs` and `forwarding.rs`
 //! use this. See `docs/design/119-lost-time.md`.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,6 +10,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use tidepool_basics::tasks;
 use tidepool_host_client::{WAITED, calls};
 use tidepool_proto::api::{Incident, Incidents};
+use tidepool_proto::hosts::LEASE;
 use tidepool_proto::mask::Disturbance;
 use tidepool_proto::{ErrorKind, ErrorReason};
 
@@ -18,6 +20,7 @@ use crate::host::locator::{Location, RemoteSandbox};
 use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::masks::add_to_mask;
 use crate::sandbox::lost_time::ORDINARY_WAIT;
+use crate::sandbox::unsaved::DETACHED;
 
 /// After so much silence, the store is asked whether the sandbox is still there.
 pub(super) const SILENCE: Duration = Duration::from_millis(1250);
@@ -85,6 +88,26 @@ impl Drop for HeldRequest {
             let incident = Disturbance::AbandonedRequest(waited).judge();
             mask_when_running(&self.host, &self.sandbox, incident);
         }
+    }
+}
+
+/// Masks a sandbox if its host is lost before it can have noted that a client has left a command.
+pub(super) async fn guard_detached_command(
+    host: &Arc<Host>,
+    sandbox: &SandboxRef,
+    key: &str,
+    ran_at: SocketAddr,
+) {
+    let Some(id) = sandbox.id() else { return };
+    tokio::time::sleep(LEASE + SILENCE).await;
+    let is_still_here = match host.locator().locate_sandbox(sandbox).await {
+        Ok(Location::At(remote)) => remote.addr == ran_at,
+        Ok(_) => false,
+        Err(error) => error.kind != ErrorKind::Unavailable,
+    };
+    if !is_still_here && !matches!(host.store.find_turn(id, key).await, Ok(Some(_))) {
+        let incident = Disturbance::UnsavedChanges { what: DETACHED }.judge();
+        mask_when_running(host, sandbox, incident);
     }
 }
 

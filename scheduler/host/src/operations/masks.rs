@@ -3,7 +3,10 @@
 
 use std::time::Duration;
 
-use tidepool_proto::api::{Incident, Incidents, SandboxInfo, SandboxState};
+use tidepool_proto::api::{
+    DeathReason, Incident, Incidents, SandboxDeath, SandboxInfo, SandboxState,
+};
+use tidepool_proto::turn_notes::TurnNote;
 use tidepool_scheduler_core::incident_book::{IncidentBook, Look};
 
 use crate::error::{HostError, Result};
@@ -34,7 +37,9 @@ async fn take_look(host: &Host, sandbox: &Sandbox, wait: Duration) -> Look {
         return Look::Missed;
     }
     let look = sandbox.look_for_incidents(host, &mut state, wait.clamp(INIT_TIME, HANDLE_WAIT));
-    look.await.unwrap_or(Look::Missed)
+    let look = look.await.unwrap_or(Look::Missed);
+    sandbox.secure_mask(host, &mut state).await;
+    look
 }
 
 /// Returns the mask of the instance that runs here. `None` if there is no such instance, or if the
@@ -50,13 +55,21 @@ pub(crate) async fn look_at_mask(
     book.lock().vouch(look)
 }
 
-/// Reads the mask with which a sandbox would start. `None` if it has no turn yet.
-async fn load_mask(host: &Host, sandbox: &Sandbox, look: Look) -> Result<Option<Incidents>> {
+/// Reads the mask with which a sandbox would start. `None` if it has no turn yet. `has_failed`
+/// says that an instance was killed, as after a failure of its disk.
+async fn load_mask(
+    host: &Host,
+    sandbox: &Sandbox,
+    look: Look,
+    has_failed: bool,
+) -> Result<Option<Incidents>> {
     let head = host.store.read_head(sandbox.id, sandbox.guess_head());
     let Some((turn, manifest)) = head.await?.newest else {
         return Ok(None);
     };
     let notes = host.store.open_notes(&manifest)?;
+    let is_cut_off = has_failed && !turn.evidence.has_note(&TurnNote::LastOfInstance);
+    let look = if is_cut_off { Look::Missed } else { look };
     Ok(IncidentBook::restore(&notes.mask, &turn).vouch(look))
 }
 
@@ -78,7 +91,9 @@ pub(crate) async fn complete_mask(
     let has_ended = (sandbox.try_lock_turn_state()).is_some_and(|state| state.running.is_none());
     let rests = has_ended && info.state == SandboxState::Dead && info.stranded.is_none();
     let look = if rests { Look::Complete } else { Look::Missed };
-    info.mask = load_mask(host, &sandbox, look).await?;
+    let is_failure = |death: &SandboxDeath| death.reason == DeathReason::Killed;
+    let has_failed = info.last_death.as_ref().is_some_and(is_failure);
+    info.mask = load_mask(host, &sandbox, look, has_failed).await?;
     Ok(())
 }
 

@@ -87,13 +87,27 @@ impl Sandbox {
         if self.find_book().is_none_or(|book| book.lock().note(new)) {
             host.events.note(event);
         }
-        let sandbox = self.clone();
+        let (host, sandbox) = (host.clone(), self.clone());
         tasks::spawn(async move {
             let state = &mut *sandbox.lock_turn_state().await;
             if let Some(running) = &mut state.running {
                 sandbox.save_book(running, state.turn);
             }
+            sandbox.secure_mask(&host, state).await;
         });
+    }
+
+    /// Lets a masking incident that no turn has yet outlive this host.
+    pub(crate) async fn secure_mask(&self, host: &HostContext, state: &mut TurnState) {
+        let Some(running) = &state.running else {
+            return;
+        };
+        let uncommitted = running.book.lock().find_uncommitted();
+        if let Some(incident) = uncommitted
+            && let Err(error) = self.mask_next_restore(host, state, incident).await
+        {
+            tracing::warn!(sandbox = %self.record.name, %error, "cannot store a mask");
+        }
     }
 
     /// Logs an incident that a client has seen, and keeps it for the mask, but for no result.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, Shared};
-use tidepool_basics::tasks;
 use tidepool_proto::api::Incident;
 use tidepool_scheduler_core::lost_time::Span;
 
@@ -112,16 +111,10 @@ impl Sandbox {
         if !self.lost_time.lock().has_incident() || self.instance().is_none() {
             return;
         }
-        let Some(incident) = self.lost_time.lock().take_incident() else {
-            return;
-        };
-        self.report_incident(host, incident.clone());
-        // The client may have given up, and then no result tells of the incident.
-        let (host, sandbox) = (host.clone(), self.clone());
-        tasks::spawn(async move {
-            let mut state = sandbox.lock_turn_state().await;
-            let _ = sandbox.mask_next_restore(&host, &mut state, incident).await;
-        });
+        let incident = self.lost_time.lock().take_incident();
+        if let Some(incident) = incident {
+            self.report_incident(host, incident);
+        }
     }
 
     /// Masks the sandbox if it has lost too much time, for a caller that has locked the state.

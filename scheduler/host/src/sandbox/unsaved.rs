@@ -149,6 +149,18 @@ impl Sandbox {
             .await;
     }
 
+    /// Call this when a client leaves a command that goes on.
+    pub(crate) async fn note_detached_command(&self, host: &HostContext, key: &str) {
+        let state = &mut *self.lock_turn_state().await;
+        if state
+            .running
+            .as_ref()
+            .is_some_and(|own| own.jobs.needs_dump(key))
+        {
+            self.note_unsaved(host, state, DETACHED).await;
+        }
+    }
+
     /// Call this before a tunnel to a port carries bytes. A server's state may change with each.
     pub(crate) async fn note_tunnel(self: &Arc<Self>, host: &Arc<HostContext>) -> OpenTunnel {
         let _share = self.tunnels.clone();
@@ -188,3 +200,4 @@ impl Sandbox {
 
 /// The changes that the note of a tunnel stands for.
 pub(crate) const TUNNEL: &str = "the state of a server that a client has used through a port";
+pub(crate) const DETACHED: &str = "a command that its client had left to go on";

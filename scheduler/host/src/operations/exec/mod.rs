@@ -227,6 +227,12 @@ impl Exec {
     async fn allow_sleep_without_client(&self, using: &mut Option<Use>) -> Infallible {
         self.tx.closed().await;
         *using = None;
+        if !self.request.background && !self.request.is_interactive() {
+            // Nobody would send the command again. The task outlives the command's end.
+            let (host, sandbox) = (self.host.clone(), self.sandbox.clone());
+            let key = self.request.key.clone();
+            tasks::spawn(async move { sandbox.note_detached_command(&host, &key).await });
+        }
         std::future::pending().await
     }
 

@@ -5,6 +5,7 @@
 mod computing;
 mod expiry;
 mod host_disk;
+mod own_size;
 mod resizing;
 mod restores;
 mod retention;

@@ -33,6 +33,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("take a merge", try_merge),
     ("have ready instances", try_ready_instance),
     ("use --skip-untouched-servers", try_untouched_servers),
+    ("use --own-size", try_own_size),
     ("be the base of an image", try_base_of_image),
     ("serve SSH", try_ssh),
     ("serve MCP", try_mcp),
@@ -191,6 +192,21 @@ fn try_untouched_servers(column: &Column) -> Outcome {
                 .to_string()
                 .contains("untouched servers keep their dump")
         });
+    }
+    Ok(warnings)
+}
+
+fn try_own_size(column: &Column) -> Outcome {
+    let warnings = column.create("b", "--own-size --cpus 3")?;
+    column.host.kill_and_restore("b");
+    assert_eq!(
+        column.run("b", "nproc; grep -c ^processor /proc/cpuinfo"),
+        "3\n3"
+    );
+    if column.kind == "group" {
+        column.ask("sandbox resize b --cpus 8")?;
+        let result = column.ask("exec b --service aside -- nproc")?.0;
+        assert_eq!(stdout_of(&result), "4\n");
     }
     Ok(warnings)
 }

@@ -25,7 +25,10 @@ pub const BUILT_IN: &[&str] = &[
     OWN_ID,
     WATCH,
     RESERVATIONS,
+    OWN_SIZE,
 ];
+/// The host mounts the files by which a sandbox sees its own CPUs and memory.
+pub const OWN_SIZE: &str = "tidepool.own-size";
 /// The host can leave the sum of a team's reservations to the store.
 pub const RESERVATIONS: &str = "tidepool.reservations";
 /// The host can watch both the times to live and the time-outs of the E2B API for its domain.

@@ -20,19 +20,22 @@ fn fail(what: &str) -> ! {
 }
 
 fn main() {
-    build_library("criu-plugin", &[]);
+    build_library("criu-plugin", "criu-plugin", &[]);
     if env::var("CARGO_CFG_TARGET_ARCH").is_ok_and(|arch| arch == "x86_64") {
         // Each process maps it, and each dump lists its segments.
         let small = ["-Clink-arg=-nostartfiles", "-Clto", "-Crelro-level=off"];
-        build_library("constant-device", &small);
+        build_library("constant-device", "constant-device", &small);
+        println!("cargo::rerun-if-changed=own-size.rs");
+        let with_size = [&small[..], &["--cfg=own_size"]].concat();
+        build_library("own-size", "constant-device", &with_size);
         build_i386_library("narrow-inodes");
     }
     build_init();
 }
 
 /// Compiles a library with rustc alone: it is one file without dependencies.
-fn build_library(name: &str, flags: &[&str]) {
-    let source = format!("{name}.rs");
+fn build_library(name: &str, source: &str, flags: &[&str]) {
+    let source = format!("{source}.rs");
     println!("cargo::rerun-if-changed={source}");
     let mut rustc = Command::new(require_env("RUSTC"));
     rustc.args(["--edition", "2024", "--crate-type", "cdylib"]);

@@ -71,6 +71,10 @@ macro_rules! find_symbol {
     }};
 }
 
+#[cfg(own_size)]
+#[path = "own-size.rs"]
+mod own_size;
+
 const fn encode_device(major: u32, minor: u32) -> u64 {
     (minor as u64 & 0xff) | (major as u64) << 8 | (minor as u64 & !0xff) << 12
 }

@@ -15,6 +15,7 @@ mod model_servers;
 mod needs;
 mod old_init;
 pub(crate) mod operator;
+mod own_size;
 mod quotas;
 mod rolling;
 mod rows;

@@ -28,6 +28,8 @@ const MAX_DEPTH: u32 = 64;
 /// Size of a buffer. An extended attribute cannot be longer, nor can a file's list of attribute
 /// names.
 const BUFFER: usize = 64 << 10;
+/// The host binds a directory of its own here, from `/run`, and writes it anew for each instance.
+const HOST_WRITTEN_DIR: &[u8] = b"/sys/devices/system/cpu";
 
 /// The contents of a sandbox's memory-backed file systems.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -247,7 +249,10 @@ struct MemoryMount {
 }
 
 fn find_memory_mounts(mount_table: &[u8]) -> Vec<MemoryMount> {
-    let all = mountinfo::parse(mount_table);
+    let is_of_host = |mount: &mountinfo::Mount<'_>| {
+        mount.point == HOST_WRITTEN_DIR && mount.options.starts_with(b"ro,")
+    };
+    let all = mountinfo::parse(mount_table).filter(|mount| !is_of_host(mount));
     let in_memory = all.filter(|mount| matches!(mount.kind, b"tmpfs" | b"mqueue"));
     let mut mounts = Vec::from_iter(in_memory.map(|mount| MemoryMount {
         point: mount.path(),
@@ -260,6 +265,17 @@ fn find_memory_mounts(mount_table: &[u8]) -> Vec<MemoryMount> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_read_only_directory_of_cpus_is_left_to_the_host() {
+        let count = |point: &str, access: &str| {
+            let line = format!("9 8 0:7 /own {point} {access},nosuid - tmpfs tmpfs rw");
+            find_memory_mounts(line.as_bytes()).len()
+        };
+        let cpus = "/sys/devices/system/cpu";
+        assert_eq!(count(cpus, "ro"), 0);
+        assert_eq!([count(cpus, "rw"), count("/dev/shm", "ro")], [1, 1]);
+    }
 
     #[test]
     fn rewritten_file_of_same_length_changes_the_digest() {

@@ -58,6 +58,14 @@ def test_loss_of_processes_is_reported_or_forbidden(client, sandbox, caplog):
             strict.exec(TRACER)
 
 
+def test_own_size_needs_cpus_and_shows_them(client):
+    with pytest.raises(InvalidError, match="add --cpus"):
+        client.create(IMAGE, own_size=True)
+    with client.create(IMAGE, own_size=True, cpus=2.5) as sized, sized.fork(cpus=5) as fork:
+        assert fork.describe().own_size
+        assert [own.exec("nproc").text for own in (sized, fork)] == ["3\n", "5\n"]
+
+
 def test_options_of_forks_and_restores_take_effect(sandbox):
     sandbox.start("sleep 999")
     with sandbox.fork(stopped=True, cpus=0.5) as fork:

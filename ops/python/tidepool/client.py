@@ -37,7 +37,7 @@ MAX_TTL_S = (1 << 32) - 1
 STRICT_FIELDS = {"needs", "egress", "sleep_after_s", "isolation", "host"}
 STRICT_FIELDS |= {"ttl_s", "on_expiry", "labels", "group", "volumes", "image_mounts"}
 STRICT_FIELDS |= {"if_unrestorable", "require_processes", "nested_namespaces", "private_networks"}
-STRICT_FIELDS |= {"model_at", "shm_bytes", "tmpfs", "ulimits", "extra_hosts"}
+STRICT_FIELDS |= {"model_at", "shm_bytes", "tmpfs", "ulimits", "extra_hosts", "own_size"}
 
 
 class FileContent:
@@ -151,6 +151,7 @@ class AsyncClient:
         tmpfs: Mapping[str, int | None] | None = None,
         ulimits: Mapping[str, tuple[int, int]] | None = None,
         extra_hosts: Mapping[str, str] | None = None,
+        own_size: bool | None = None,
     ) -> AsyncSandbox:
         """Starts a sandbox. `cwd`, `env` and `user` are the defaults of its commands.
 
@@ -198,6 +199,9 @@ class AsyncClient:
         each path, or None. `ulimits` has a soft and a hard limit for names such as "nofile", with
         -1 for no limit. `extra_hosts` has an address for each further name of `/etc/hosts`.
 
+        With `own_size`, which needs `cpus`, programs count the sandbox's CPUs and memory, and not
+        the host's. The default is that of the team or the host.
+
         `mounts` has a directory of the host for each path, read-only if it ends in `:ro`.
         `private_networks`, `nested_namespaces`, `agent` and `model_urls` are the options of
         `tidepool sandbox create` with these names.
@@ -233,6 +237,8 @@ class AsyncClient:
             request["sleep_after_s"] = sleep_after
         if isolation is not None:
             request["isolation"] = isolation
+        if own_size is not None:
+            request["own_size"] = own_size
         if ttl:
             if not isinstance(ttl, int) or not 0 < ttl <= MAX_TTL_S:
                 raise InvalidError(f"ttl={ttl!r}: choose whole seconds from 1 to {MAX_TTL_S}")

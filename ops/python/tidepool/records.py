@@ -141,6 +141,8 @@ class SandboxInfo:
     arrival: Json | None = detail(None)
     """How the sandbox came to its present host, after a move or a failover."""
     limits: Json | None = detail(None)
+    own_size: bool = detail(False)
+    """Its programs count its limits as the size of their machine."""
     memory_limit_raised: bool = detail(False)
     checkpoint_bytes: int = detail(0)
     isolation: Literal["container", "vm"] = detail("container")

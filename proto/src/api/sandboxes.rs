@@ -109,6 +109,10 @@ pub struct CreateSandbox {
     /// Lets programs such as bubblewrap make namespaces and mounts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub nested_namespaces: bool,
+    /// Its programs count its own CPUs and memory, and not the host's. It needs `cpu_millis`, and
+    /// forks inherit it. Default: true if its team or its host says so. Send it to the strict route.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub own_size: Option<bool>,
     /// Default: the demand of its team, or else the choice of its host. Send it to the strict route.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub isolation: Option<Isolation>,
@@ -378,6 +382,9 @@ pub struct SandboxInfo {
     pub memory_limit_raised: bool,
     #[serde(default)]
     pub limits: SandboxLimits,
+    /// Its programs count these limits as the size of their machine. `warnings` has the exceptions.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub own_size: bool,
     #[serde(default)]
     pub isolation: Isolation,
     /// The containers of a group. Empty for other sandboxes.

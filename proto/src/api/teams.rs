@@ -36,6 +36,9 @@ pub struct TeamSettings {
     pub model_at: Vec<String>,
     /// The isolation that its new sandboxes and forks must have. With `vm`, it cannot run builds.
     pub isolation: Option<Isolation>,
+    /// The default of `own_size` for its new sandboxes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub own_size: bool,
 }
 
 /// Creates a team, or replaces its settings.

@@ -166,6 +166,7 @@ pub fn create_sandbox(request: &CreateSandbox) -> Call<SandboxInfo> {
         && request.model_at.is_empty()
         && request.sleep_after_s.is_none()
         && request.isolation.is_none()
+        && request.own_size.is_none()
         && request.host.is_none()
         && request.ttl_s.is_none()
         && request.on_expiry.is_none()

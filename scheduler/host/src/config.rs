@@ -126,6 +126,19 @@ pub struct Config {
     )]
     pub isolation: Isolation,
 
+    /// Make --own-size the default of the sandboxes that this host creates: their programs count
+    /// the sandbox's CPUs and memory, and not the host's.
+    #[arg(
+        long,
+        value_name = "BOOL",
+        action = clap::ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_value_t = false,
+        default_missing_value = "true"
+    )]
+    pub own_size: bool,
+
     /// How microVMs run. `tcg` emulates the CPU, which is slow and is not a security boundary.
     #[arg(
         long,

@@ -4,7 +4,9 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use tidepool_init::{AS_SERVICE, END_WITH_STREAMS, LIMITS_VARIABLE, TMPFS_PREFIX, WITHOUT_LOGIN};
+use tidepool_init::{
+    AS_SERVICE, END_WITH_STREAMS, LIMITS_VARIABLE, TMPFS_PREFIX, WITH_OWN_SIZE, WITHOUT_LOGIN,
+};
 
 /// Tells the supervisor of a service, which stays root, the user of the program.
 pub(crate) const USER_PREFIX: &str = "TIDEPOOL_JOB_USER=";
@@ -12,7 +14,7 @@ pub(crate) const USER_PREFIX: &str = "TIDEPOOL_JOB_USER=";
 pub(crate) fn is_option(variable: &[u8]) -> bool {
     let is_exactly = |option: &str| variable == option.as_bytes();
     let begins_with = |prefix: &str| variable.starts_with(prefix.as_bytes());
-    [AS_SERVICE, END_WITH_STREAMS, WITHOUT_LOGIN]
+    [AS_SERVICE, END_WITH_STREAMS, WITH_OWN_SIZE, WITHOUT_LOGIN]
         .into_iter()
         .any(is_exactly)
         || [TMPFS_PREFIX, USER_PREFIX].into_iter().any(begins_with)

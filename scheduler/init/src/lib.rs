@@ -47,6 +47,8 @@ pub const TMPFS_PREFIX: &str = "TIDEPOOL_JOB_TMPFS=";
 /// Among the variables of the set-up, this one has the resource limits of jobs, as
 /// `NAME:NUMBER:SOFT:HARD` with commas between them. `NUMBER` is that of `setrlimit`.
 pub const LIMITS_VARIABLE: &str = "TIDEPOOL_JOB_LIMITS";
+/// Among the variables of the set-up, this one tells that the sandbox sees its own size.
+pub const WITH_OWN_SIZE: &str = "TIDEPOOL_JOB_SIZE=own";
 /// Begins the id of an SSH command without a terminal. Its standard output may be a download, and
 /// is not logged. The job waits a moment for the output of filters that it has started.
 pub const PIPED_SSH_PREFIX: &str = "ssh-piped-";

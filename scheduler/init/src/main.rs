@@ -23,6 +23,7 @@ mod limits;
 mod log;
 mod output_buffer;
 mod output_order;
+mod own_size;
 mod parent;
 mod passed_signals;
 mod remains;

@@ -4,7 +4,7 @@ use crate::job_options::{USER_PREFIX, is_option, is_service};
 use crate::limits::{Limit, list_limits};
 use crate::parent::{self, OWN_PATH};
 use crate::users::{self, Identity};
-use crate::{remains, sys};
+use crate::{own_size, remains, sys};
 use std::ffi::{CString, OsString};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -177,6 +177,9 @@ fn build_environment(
     }
     if request.tty.is_some() {
         set_variable(&mut env, b"TERM=xterm-256color".to_vec(), false);
+    }
+    if let Some(cpus) = own_size::describe_cpus(&defaults.env) {
+        set_variable(&mut env, cpus, false);
     }
     env
 }

@@ -24,6 +24,8 @@ const MAX_TEXT_BYTES: usize = 1024;
 const MAX_LOWER: usize = 64;
 const MIN_MEMORY_BYTES: u64 = 16 << 20;
 const MIN_VM_MEMORY_BYTES: u64 = 256 << 20;
+/// The C library's sets of CPUs have so many bits.
+pub(crate) const MAX_SHOWN_CPUS: u32 = 1024;
 
 fn invalid<T>(why: impl Into<String>) -> Result<T> {
     Err(SandboxError::Invalid(why.into()))
@@ -242,6 +244,9 @@ pub struct SandboxSpec {
     /// Whether its programs may make namespaces and mounts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub nested_namespaces: bool,
+    /// Whether its programs count its limits of CPUs and memory, in place of the host's size.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub own_size: bool,
     #[serde(skip_serializing_if = "Isolation::is_container")]
     pub isolation: Isolation,
     /// The time limit of CRIU in seconds; 120 if absent.
@@ -348,6 +353,11 @@ impl SandboxSpec {
         // With less, a freeze and a dump would mostly wait for the sandbox's next share of time.
         if self.cpu_millis.is_some_and(|millis| millis < 100) {
             return invalid("a sandbox needs at least 0.1 CPUs");
+        }
+        if self.own_size && self.cpu_millis > Some(MAX_SHOWN_CPUS * 1000) {
+            return invalid(format!(
+                "a sandbox with --own-size can have at most {MAX_SHOWN_CPUS} CPUs"
+            ));
         }
         let disk_sizes = 16 * 1024 * 1024..=8 << 40;
         if self.disk_bytes.is_some_and(|d| !disk_sizes.contains(&d)) {

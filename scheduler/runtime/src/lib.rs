@@ -66,6 +66,7 @@ mod inits;
 mod link_range;
 mod mount_table;
 mod network;
+mod own_size;
 mod page_server;
 mod pagemap;
 mod processes;

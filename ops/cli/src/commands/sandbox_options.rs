@@ -93,6 +93,11 @@ pub(crate) struct SandboxOptions {
     /// host's kernel to the sandbox
     #[arg(long)]
     nested_namespaces: bool,
+    /// Let programs count the sandbox's CPUs and memory, and not the host's. It needs --cpus
+    /// [default: the team's setting, else the host's]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true")]
+    own_size: Option<bool>,
     /// `container`, or `vm` for a microVM with its own kernel [default: the team's setting, else
     /// the host's]
     #[arg(long, value_name = "KIND")]
@@ -210,6 +215,7 @@ impl SandboxOptions {
             },
             skip_untouched_servers: self.skip_untouched_servers,
             nested_namespaces: self.nested_namespaces,
+            own_size: self.own_size,
             isolation: self.isolation,
             needs: self.need,
             sleep_after_s: self.sleep_after,

@@ -109,6 +109,9 @@ pub(crate) fn describe(s: &SandboxInfo) -> String {
     if !s.isolation.is_container() {
         rows.push(("isolation", s.isolation.name().into()));
     }
+    if s.own_size {
+        rows.push(("own size", "yes".into()));
+    }
     if let Some(why) = &s.capture_error {
         rows.push(("capture failed", human::escape(why)));
     }

@@ -97,6 +97,11 @@ pub(crate) struct Changes {
     /// any isolation is allowed
     #[arg(long, value_name = "KIND", value_parser = ["container", "vm", NONE])]
     isolation: Option<String>,
+    /// Make --own-size the default of the team's new sandboxes: their programs count the sandbox's
+    /// CPUs and memory, and not the host's
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true")]
+    own_size: Option<bool>,
 }
 
 fn or_none(
@@ -137,6 +142,7 @@ impl Changes {
             model_at: list(&self.model_at, old.model_at),
             accounts: self.accounts.unwrap_or(old.accounts),
             private_networks: self.private_networks.unwrap_or(old.private_networks),
+            own_size: self.own_size.unwrap_or(old.own_size),
             isolation: self
                 .isolation
                 .as_ref()
@@ -150,6 +156,8 @@ pub(crate) async fn run(command: TeamCommand, client: &Client, ui: Ui) -> Result
         let settings = changes.apply(old);
         calls::set_team(&changes.name, &SetTeam { version, settings })
     };
+    let wants_own_size = matches!(&command, TeamCommand::Create(changes) | TeamCommand::Set(changes)
+        if changes.own_size == Some(true));
     let (done, call) = match command {
         TeamCommand::List => {
             let all = client.ask(&calls::list_teams()).await?;
@@ -164,6 +172,9 @@ pub(crate) async fn run(command: TeamCommand, client: &Client, ui: Ui) -> Result
         TeamCommand::Rm { name } => ("removed", calls::remove_team(&name)),
     };
     let team = client.ask(&call).await?;
+    if wants_own_size && !team.settings.own_size {
+        ui.warn("the host has ignored --own-size; upgrade all hosts, and set the option again");
+    }
     warn_about_grants(&team, ui);
     ui.print_result(&team, || {
         format!("{done} team {}", human::escape(&team.name))
@@ -233,6 +244,7 @@ async fn show_team(name: Option<String>, client: &Client, ui: Ui) -> Result<(), 
             ("shared images", list(&set.images)),
             ("mounts", list(&set.mounts)),
             ("model servers", list(&set.model_at)),
+            ("own size", if set.own_size { "yes" } else { "no" }.into()),
             ("accounts", grant(set.accounts)),
             ("private networks", grant(set.private_networks)),
             (

@@ -20,6 +20,7 @@ pub(crate) enum Ability {
     Merge,
     ReadyInstances,
     UntouchedServers,
+    OwnSize,
     BaseOfImage,
     Ssh,
     Mcp,
@@ -82,6 +83,11 @@ const TABLE: &[(Ability, &str, [Cell; 3])] = &[
         Yes,
         NoEffect("whose services touch each other; a turn dumps only the services that have run"),
         NoEffect("whose processes are saved together with its kernel"),
+    ]),
+    (Ability::OwnSize, "use --own-size", [
+        Yes,
+        Yes,
+        NoEffect("whose own kernel shows its size anyway"),
     ]),
     (Ability::BaseOfImage, "be the base of an image", [
         Yes,

@@ -81,6 +81,11 @@ pub(crate) trait Instance: Send + Sync {
     /// Returns whether it runs under a higher memory limit than its own, which its restore needed.
     fn is_memory_limit_raised(&self) -> bool;
 
+    /// Tells why most of its programs count the host's CPUs, although it has `own_size`.
+    fn explain_size_gap(&self) -> Option<String> {
+        None
+    }
+
     /// Lowers a raised memory limit, if the instance fits its own by now.
     async fn retry_memory_limit(&self);
 

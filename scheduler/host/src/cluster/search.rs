@@ -19,6 +19,7 @@ use crate::host::Host;
 use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::fork::describe_fork;
 use crate::operations::isolation::choose_isolation;
+use crate::operations::own_size::is_own_size_default;
 use crate::progress::Reporter;
 use crate::sandbox::Sandbox;
 use crate::state::waiting_line::Place;
@@ -282,6 +283,9 @@ async fn describe_creation(host: &Host, request: &CreateSandbox) -> Result<Way> 
             return Ok(Way::Here);
         };
         demand.needs.push(feature.into());
+    }
+    if (request.own_size).unwrap_or_else(|| is_own_size_default(host, team.as_ref())) {
+        demand.needs.push(tidepool_proto::needs::OWN_SIZE.into());
     }
     if request.group.is_some() {
         demand.needs.push(tidepool_proto::needs::GROUPS.into());

@@ -211,6 +211,11 @@ impl Instance for ContainerInstance {
         (self.containers.iter()).any(|own| own.due_memory_limit.lock().is_some())
     }
 
+    fn explain_size_gap(&self) -> Option<String> {
+        let gaps = (self.containers.iter()).map(|own| own.size_gap.map(String::from));
+        self.layout.join_lines(gaps)
+    }
+
     async fn retry_memory_limit(&self) {
         for container in &self.containers {
             container.retry_memory_limit().await;

@@ -49,7 +49,8 @@ impl<'a> Starter<'a> {
         let files = SandboxFiles::open(self.host, self.launch, None).await?;
         files.reserve_inodes().await?;
         self.host.expect_more(self.launch);
-        self.hand_over(&starters, self.join_members(files, members))
+        let observed = self.join_members(files, members);
+        self.hand_over(&starters, observed).await
     }
 
     /// Does the slow part of a start, which does not depend on the name of a fork.
@@ -124,7 +125,7 @@ impl<'a> Starter<'a> {
             random_risk: (self.layout.join_lines(random.into_iter())).filter(|_| has_processes),
             start_time_users: self.layout.join_lines(start_times.into_iter()),
             next_wake: next_wake.unwrap_or_default(),
-            ..self.hand_over(&starters, observed)?
+            ..self.hand_over(&starters, observed).await?
         })
     }
 
@@ -175,7 +176,7 @@ impl<'a> Starter<'a> {
             members.push(member);
         }
         let started = self.hand_over(&starters, self.join_members(files, members));
-        started.map(Adoption::Alive)
+        started.await.map(Adoption::Alive)
     }
 
     /// A plain member makes its claim and its disk by itself. Those of a group come first.
@@ -264,8 +265,18 @@ impl<'a> Starter<'a> {
         }
     }
 
-    fn hand_over(&self, starters: &[MemberStarter<'_>], all: ObservedSandbox) -> Result<Started> {
+    async fn hand_over(
+        &self,
+        starters: &[MemberStarter<'_>],
+        all: ObservedSandbox,
+    ) -> Result<Started> {
         let runtime = &self.host.runtime;
+        let mut size_gaps = vec![None; starters.len()];
+        if self.launch.spec.own_size {
+            for (gap, starter) in size_gaps.iter_mut().zip(starters) {
+                *gap = runtime.explain_size_gap(&starter.member.name).await?;
+            }
+        }
         let mut members = Vec::new();
         let mut containers = Vec::new();
         for (position, (starter, own)) in starters.iter().zip(&all.members).enumerate() {
@@ -275,6 +286,7 @@ impl<'a> Starter<'a> {
                 init_pid: own.init_pid,
                 root: self.launch.dir.locate_root(own.service.as_deref()),
                 due_memory_limit: runtime.resources().read_due_memory_limit(&own.name).into(),
+                size_gap: size_gaps[position],
             });
             members.push(Member {
                 service: own.service.clone(),

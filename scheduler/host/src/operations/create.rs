@@ -37,6 +37,7 @@ use crate::operations::image_settings::{
 use crate::operations::isolation::{add_need, choose_isolation, choose_memory};
 use crate::operations::lifecycle::discard_sandbox;
 use crate::operations::lifetimes::{announce_lifetime, begin_lifetime};
+use crate::operations::own_size::{choose_own_size, is_own_size_default};
 use crate::operations::quotas::{QuotaShare, fit_default_memory, limit_cpus};
 use crate::operations::repeated::{describe_complete, find_made};
 use crate::progress::Reporter;
@@ -87,6 +88,8 @@ pub(crate) async fn create_sandbox(
     }
     let own = group.map(|group| group.complete_record(host, &mut record, team.as_ref()));
     let own = own.transpose()?;
+    let is_default = is_own_size_default(host, team.as_ref());
+    choose_own_size(&mut record, request.own_size, is_default)?;
     check_parts(&record.name, &record.spec, attach::list_accesses(&request))?;
     let attachments = Attachments::prepare(host, &request, &mut record, own, &report);
     let mut attachments = Box::pin(attachments).await?;
@@ -201,6 +204,7 @@ fn build_record(
         model_at: model_at.to_vec(),
         has_default_models: false,
         refuses_default_models: model_at != request.model_at,
+        host_size_cause: None,
         accept_older: fallback == Fallback::Older,
         accept_files: fallback == Fallback::Files,
         require_processes: request.require_processes,

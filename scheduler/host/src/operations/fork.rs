@@ -33,6 +33,7 @@ use crate::operations::isolation::{add_need, choose_isolation};
 use crate::operations::lifecycle::discard_sandbox;
 use crate::operations::lifetimes::inherit_lifetime;
 use crate::operations::lineage::extend_lineage;
+use crate::operations::own_size::{is_own_size_default, note_missed_default};
 use crate::operations::reboot::note_due_start;
 use crate::operations::repeated::{
     describe_complete, describe_repeated, find_made, verify_repeated,
@@ -267,6 +268,7 @@ async fn prepare_fork(
     let volumes = record.volumes.iter().map(|volume| volume.access);
     check_parts(&record.name, &record.spec, volumes)?;
     join_team(&mut record, team);
+    note_missed_default(&mut record, is_own_size_default(host, team));
     add_need(host, &mut record)?;
     ModelGrants::new(host, team).complete_record(&mut record);
     inherit_policy(host, parent, request, &mut record).await?;
@@ -362,6 +364,7 @@ fn build_record(
         model_at: parent.record.model_at.clone(),
         has_default_models: parent.record.has_default_models,
         refuses_default_models: parent.record.refuses_default_models,
+        host_size_cause: parent.record.host_size_cause,
         accept_older: parent.record.accept_older,
         accept_files: parent.record.accept_files,
         require_processes: parent.record.require_processes,

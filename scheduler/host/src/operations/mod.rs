@@ -31,6 +31,7 @@ mod lineage;
 pub(crate) mod logs;
 pub(crate) mod masks;
 pub(crate) mod merge;
+pub(crate) mod own_size;
 pub(crate) mod owners;
 pub(crate) mod patch;
 pub(crate) mod pause;

@@ -28,6 +28,7 @@ pub(crate) mod proxy;
 pub mod record;
 pub(crate) mod restore_plan;
 mod settings;
+mod size_warnings;
 pub(crate) mod sleep;
 mod stored;
 mod stored_policy;
@@ -351,6 +352,9 @@ impl Sandbox {
         }
         let asked = (self.record.skip_untouched_servers).then_some(Ability::UntouchedServers);
         let warning = asked.and_then(|own| own.find_warning(strip_team(&self.record.name), spec));
+        let limits = p.limits.unwrap_or_else(|| self.settings.limits());
+        let of_size =
+            size_warnings::list_size_warnings(&self.record, limits, p.instance.as_deref());
         let mut not_covered = not_covered(&self.record);
         if p.lacks_user_namespace {
             not_covered.push(format!("its processes: {NO_USER_NAMESPACE}"));
@@ -399,7 +403,7 @@ impl Sandbox {
             agent: self.record.agent.clone(),
             model_at: self.record.model_at.clone(),
             needs,
-            warnings: Vec::from_iter(warning),
+            warnings: Vec::from_iter(warning.into_iter().chain(of_size)),
             volumes: self.record.volumes.clone(),
             last_death: p.life.last_death().cloned(),
             stranded: None,
@@ -408,7 +412,8 @@ impl Sandbox {
             oom_kills: p.oom_kills,
             memory_limit_raised: p.instance.is_some_and(|i| i.is_memory_limit_raised()),
             isolation: self.record.spec.isolation,
-            limits: p.limits.unwrap_or_else(|| self.settings.limits()),
+            limits,
+            own_size: spec.own_size,
         }
     }
 

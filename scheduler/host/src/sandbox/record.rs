@@ -28,6 +28,16 @@ use crate::store::transfer::Store;
 use crate::store::unsealed::TurnsDigest;
 
 const MAX_ANNOTATION_BYTES: usize = 128 << 10;
+
+/// The reason why a sandbox sees the size of its host, whatever the default is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HostSizeCause {
+    /// Its creation, or that of an ancestor, has asked for that.
+    Request,
+    /// It is a fork of a sandbox without `own_size`.
+    Parent,
+}
 /// The record of a volume's writer lies in this field, so that hosts of 0.4.0 skip it. They would
 /// remove the sandbox without saving its volumes.
 const WRITER_FIELD: &str = "volume_writer";
@@ -58,6 +68,9 @@ pub struct SandboxRecord {
     /// Neither it nor its forks take that default.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub refuses_default_models: bool,
+    /// Why it lacks `own_size`, unless nobody has asked for that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_size_cause: Option<HostSizeCause>,
     /// An older checkpoint may be restored if no host can restore the newest.
     #[serde(default)]
     pub accept_older: bool,

@@ -13,6 +13,7 @@ use crate::files::write_unsynced;
 use crate::init_client::InitClient;
 use crate::init_client::setup::pipe_setup;
 use crate::network::netns;
+use crate::own_size::{SizeFiles, find_gap, show_size};
 use crate::programs;
 use crate::resources::Resources;
 use crate::resources::cgroup_move::ExpectedMove;
@@ -348,9 +349,21 @@ impl Containers {
     /// Builds a client for the init of a sandbox, which may be frozen.
     pub fn build_init_client(&self, name: &SandboxName, key: &Key) -> Result<InitClient> {
         let record = self.resources.records.get(name)?;
+        let size = SizeFiles::of(&record);
         let (port, netns) = (record.init_port(), record.netns);
         let dial = move || netns::connect(netns.clone(), port);
-        Ok(InitClient::new(dial, *key))
+        let mut client = InitClient::new(dial, *key);
+        if let Some(size) = size {
+            let cgroups = self.resources.cgroups.clone();
+            client.run_before_jobs(move || size.try_refresh(&cgroups));
+        }
+        Ok(client)
+    }
+
+    /// Tells why most programs of a container with `own_size` still count the host's CPUs.
+    pub async fn explain_size_gap(&self, name: &SandboxName) -> Result<Option<&'static str>> {
+        let root = Stage(&self.resources.records.get(name)?.stage).root();
+        blocking(move || Ok(find_gap(&root))).await
     }
 
     /// Creates everything of a new sandbox except its processes. Its init loads the `filter`.
@@ -386,6 +399,7 @@ impl Containers {
                 &this.resources.inits().find(digest)?,
                 user_namespace,
             )?;
+            show_size(&this.resources.cgroups, &record, &spec, None)?;
             let view = cgroup_view::prepare_mounts(
                 &this.resources.cgroups,
                 &record.cgroup,
@@ -414,7 +428,10 @@ impl Containers {
         let _move = ExpectedMove::announce(&self.resources.cgroups, &record.cgroup);
         let created = find_created(self.runc.create(record, &bundle, setup).await?);
         let limited = self.resources.limit(record, spec);
-        created.and_then(|created| limited.map(|()| created))
+        let created = created.and_then(|created| limited.map(|()| created))?;
+        let cgroups = &self.resources.cgroups;
+        show_size(cgroups, record, spec, Some(created.init_pid))?;
+        Ok(created)
     }
 
     /// Freezes or thaws one container, whichever claim it belongs to.

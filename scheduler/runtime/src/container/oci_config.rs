@@ -5,6 +5,7 @@
 use super::cgroup_view::CgroupMount;
 use super::seccomp;
 use crate::config::SandboxSpec;
+use crate::own_size::{CPU_DIR, PROC_FILES, locate_cover};
 use crate::resources::id_range::IdRange;
 use crate::resources::record::Record;
 use crate::root::device_number::DEVICE_PATH;
@@ -115,6 +116,12 @@ fn build_mounts(
     );
     let hidden = HIDDEN_DIRS.iter().map(Path::new).filter(|d| d.is_dir());
     mounts.extend(hidden.map(|dir| bind_with(&stage.empty(), dir, &["noexec", "ro"])));
+    if spec.own_size {
+        // The kernel mounts a new `/proc` in a nested namespace only if nothing covers the old one.
+        let in_proc = PROC_FILES.into_iter().filter(|_| !spec.nested_namespaces);
+        let cover = |at| bind_with(&locate_cover(stage, at), Path::new(at), &["noexec", "ro"]);
+        mounts.extend(in_proc.chain([CPU_DIR]).map(cover));
+    }
     mounts.push(bind_with(&stage.init(), Path::new(INIT_PATH), &["ro"]));
     if mounts_device_number(stage, user_namespace) {
         mounts.push(bind_with(&stage.device(), Path::new(DEVICE_PATH), &["ro"]));

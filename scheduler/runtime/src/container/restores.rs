@@ -6,6 +6,7 @@ use crate::checkpoint::{self, DirectRestore, LargeMemory, PageServerState};
 use crate::config::{Layers, SandboxName, SandboxSpec};
 use crate::container::oci_config::UserNamespace;
 use crate::error::{Context, Result, SandboxError, blocking};
+use crate::own_size::show_size;
 use crate::resources::destroy::clean_up_failure;
 use crate::root::identity;
 use crate::signs_of_life::is_killed;
@@ -94,6 +95,12 @@ impl Containers {
                 checkpoint::note_next_wake(&target.images, &target.bundle);
                 checkpoint::note_risks(&pids, &target.images, &target.bundle)
                     .context(|| "cannot note the programs at risk".into())?;
+                show_size(
+                    &this.resources.cgroups,
+                    &target.record,
+                    &spec,
+                    Some(init_pid),
+                )?;
                 narrow_limits(&this.resources, &target.record, &spec)
             })
             .await?;

@@ -9,7 +9,7 @@ pub(crate) mod setup;
 
 pub use job::{Finished, Job, JobControl, JobEvent};
 
-use crate::error::{Result, SandboxError};
+use crate::error::{Result, SandboxError, blocking};
 use connection::{Address, Connection, init_error, send_signal};
 use std::sync::Arc;
 use tidepool_init::MAX_DATA;
@@ -24,7 +24,11 @@ pub type JobRequest = SpawnRequest;
 
 /// A client of the init of one sandbox. Cheap to clone.
 #[derive(Clone)]
-pub struct InitClient(Arc<Address>);
+pub struct InitClient {
+    address: Arc<Address>,
+    /// Work of the host before each job starts. It may block.
+    before_job: Option<Arc<dyn Fn() + Send + Sync>>,
+}
 
 impl InitClient {
     /// Makes a client that calls `dial` for each connection to init.
@@ -32,10 +36,18 @@ impl InitClient {
     where
         F: Future<Output = Result<TcpStream>> + Send + 'static,
     {
-        Self(Arc::new(Address {
+        let address = Address {
             dial: Box::new(move || Box::pin(dial())),
             key,
-        }))
+        };
+        Self {
+            address: Arc::new(address),
+            before_job: None,
+        }
+    }
+
+    pub(crate) fn run_before_jobs(&mut self, work: impl Fn() + Send + Sync + 'static) {
+        self.before_job = Some(Arc::new(work));
     }
 
     /// Returns init's version.
@@ -48,6 +60,13 @@ impl InitClient {
 
     /// Starts a job, or attaches to the job with the same id. Its output comes from the start.
     pub async fn spawn(&self, request: JobRequest) -> Result<Job> {
+        if let Some(work) = self.before_job.clone() {
+            blocking(move || {
+                work();
+                Ok(())
+            })
+            .await?;
+        }
         let id = request.job.clone();
         self.open_job(id, Request::Spawn(request)).await
     }
@@ -147,7 +166,7 @@ impl InitClient {
 
     /// Attaches to a job, sends requests that have no answer, and waits until init handled them.
     async fn control_job(&self, job: &str, requests: Vec<Request>) -> Result<()> {
-        let mut connection = Connection::open(&self.0).await?;
+        let mut connection = Connection::open(&self.address).await?;
         connection.requests.reset_on_drop()?;
         let attach = Request::Attach {
             job: job.to_owned(),
@@ -185,15 +204,15 @@ impl InitClient {
 
     /// Sends a signal to a running job.
     pub async fn signal(&self, job: &str, signal: i32, scope: SignalScope) -> Result<()> {
-        send_signal(&self.0, job, signal, scope).await
+        send_signal(&self.address, job, signal, scope).await
     }
 
     async fn ask(&self, request: Request) -> Result<Event> {
-        connection::ask(&self.0, &request).await
+        connection::ask(&self.address, &request).await
     }
 
     async fn open_job(&self, id: String, request: Request) -> Result<Job> {
-        let mut connection = Connection::open(&self.0).await?;
+        let mut connection = Connection::open(&self.address).await?;
         match connection.ask(&request).await? {
             Event::Started {
                 pid,
@@ -201,7 +220,7 @@ impl InitClient {
                 stdin_received,
             } => {
                 let control = JobControl::new(
-                    self.0.clone(),
+                    self.address.clone(),
                     id.into(),
                     connection.requests,
                     stdin_received,

@@ -3,10 +3,10 @@
 use crate::config::SandboxSpec;
 use crate::error::{Context, Result, SandboxError};
 use std::io::{PipeReader, PipeWriter, Write};
-use tidepool_init::LIMITS_VARIABLE;
 use tidepool_init::auth::Key;
 use tidepool_init::message::Setup;
 use tidepool_init::wire::Message;
+use tidepool_init::{LIMITS_VARIABLE, WITH_OWN_SIZE};
 use tidepool_proto::api::groups::ULIMITS;
 
 /// Fills a pipe with the set-up that init reads from its standard input.
@@ -21,6 +21,7 @@ pub(crate) fn open_setup_pipe() -> Result<(PipeReader, PipeWriter)> {
 
 pub(crate) fn write_setup(mut pipe: PipeWriter, spec: &SandboxSpec, key: &Key) -> Result<()> {
     let variables = spec.env.iter().cloned().chain(describe_limits(spec));
+    let variables = variables.chain(spec.own_size.then(|| WITH_OWN_SIZE.to_owned()));
     let setup = Setup {
         key: *key,
         user: (!spec.user.is_empty()).then(|| spec.user.clone()),

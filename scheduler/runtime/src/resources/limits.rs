@@ -5,6 +5,7 @@ use super::record::Record;
 use crate::config::{SandboxName, SandboxSpec, TotalLimits};
 use crate::error::{Result, blocking};
 use crate::files::write_unsynced;
+use crate::own_size::show_size;
 use std::fs;
 
 /// A file in the bundle with the sandbox's own memory limit, while it has a higher one.
@@ -33,7 +34,9 @@ impl Resources {
     pub async fn change_limits(&self, name: &SandboxName, spec: &SandboxSpec) -> Result<()> {
         let (this, name, spec) = (self.clone(), name.clone(), spec.clone());
         blocking(move || {
-            let (cgroups, cgroup) = (&this.cgroups, this.load_running(&name)?.cgroup);
+            let record = this.load_running(&name)?;
+            show_size(&this.cgroups, &record, &spec, None)?;
+            let (cgroups, cgroup) = (&this.cgroups, record.cgroup);
             if let Some(millis) = spec.cpu_millis {
                 cgroups.lift_cpu_limit(&cgroup)?;
                 cgroups.set_cpu_limit(&cgroup, millis)?;

@@ -10,6 +10,7 @@ use super::cpu_counter::CpuCounter;
 use super::cpu_waits::{CpuWait, CpuWaits, Sample};
 use crate::config::SandboxName;
 use crate::error::Result;
+use crate::own_size::SizeFiles;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::sync::broadcast::{Receiver, error::TryRecvError};
@@ -55,6 +56,8 @@ struct Share {
     waits: CpuWaits,
     /// The wait of the last sample, until it is taken.
     wait: Option<CpuWait>,
+    /// Set for a sandbox that sees its own size, and so its own use.
+    size: Option<SizeFiles>,
 }
 
 impl ProcessorShares {
@@ -142,9 +145,10 @@ impl ProcessorShares {
 
     /// Returns nothing for a sandbox that is just being created or destroyed.
     fn load_share(&self, name: &SandboxName) -> Option<Share> {
-        let cgroup = self.resources.records.get(name).ok()?.cgroup;
+        let record = self.resources.records.get(name).ok()?;
         Some(Share {
-            cgroup,
+            size: SizeFiles::of(&record),
+            cgroup: record.cgroup,
             ..Share::default()
         })
     }
@@ -154,6 +158,11 @@ impl Share {
     fn update(&mut self, cgroups: &Cgroups, elapsed: Duration, max_wait_percent: u8) {
         let used = self.read_use(cgroups);
         let new = used.checked_sub(self.used).unwrap_or(used);
+        if let Some(size) = &self.size
+            && (self.rested < REST_TIME || !new.is_zero())
+        {
+            size.try_refresh(cgroups);
+        }
         if max_wait_percent < 100 && (self.rested < REST_TIME || !new.is_zero()) {
             let sample = Sample {
                 elapsed,

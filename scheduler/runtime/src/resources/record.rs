@@ -45,6 +45,9 @@ pub(crate) struct Record {
     /// The claim of a group has no layers either.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_group: bool,
+    /// Its stage has the files that show it its own size.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) own_size: bool,
     /// Set for the container of a service. Its claim owns its network namespace and its route.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) member: Option<Member>,
@@ -82,6 +85,7 @@ impl Record {
             is_vm: !spec.isolation.is_container(),
             criu_timeout: spec.criu_timeout(),
             is_group: spec.group.is_some(),
+            own_size: spec.own_size && spec.isolation.is_container() && spec.group.is_none(),
             ..Self::of_name(config, name)
         };
         let Some(setup) = &spec.member else {
@@ -124,6 +128,7 @@ impl Record {
             filtered: false,
             is_vm: false,
             is_group: false,
+            own_size: false,
             member: None,
             criu_timeout: Duration::ZERO,
         }

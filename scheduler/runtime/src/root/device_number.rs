@@ -33,6 +33,11 @@ const LIBRARY_DIR: &str = "tidepool";
 const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/constant-device.so"));
 #[cfg(not(target_arch = "x86_64"))]
 const LIBRARY: &[u8] = &[];
+/// The same library, with the functions of `own-size.rs`.
+#[cfg(target_arch = "x86_64")]
+const OWN_SIZE_LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/own-size.so"));
+#[cfg(not(target_arch = "x86_64"))]
+const OWN_SIZE_LIBRARY: &[u8] = &[];
 #[cfg(target_arch = "x86_64")]
 const I386_LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/narrow-inodes.so"));
 #[cfg(not(target_arch = "x86_64"))]
@@ -46,14 +51,15 @@ pub fn write_real_number(root: &Path, file: &Path) -> io::Result<()> {
 
 /// Writes the libraries into a mounted root, and names them in `/etc/ld.so.preload`. They replace
 /// those of an image that was made from a sandbox.
-pub(crate) fn install_library(root: &Path) -> io::Result<()> {
+pub(crate) fn install_library(root: &Path, own_size: bool) -> io::Result<()> {
     let Some(etc) = open_etc(root)? else {
         return Ok(());
     };
     let Ok((top, _)) = make_dir(etc, LIBRARY_DIR) else {
         return Ok(());
     };
-    let is_first_time = write_libraries(&top, "", fs::metadata(root)?.dev())?;
+    let library = if own_size { OWN_SIZE_LIBRARY } else { LIBRARY };
+    let is_first_time = write_libraries(&top, "", library, fs::metadata(root)?.dev())?;
     let [usual, updated] = build_preloaded_paths();
     if is_first_time {
         append_inside(root, PRELOAD_FILE, &format!("\n{usual}\n"))
@@ -76,8 +82,14 @@ pub fn update_library(root: &Path) -> io::Result<()> {
     let (Some(first), Some(etc)) = (first, open_etc(root)?) else {
         return Ok(());
     };
-    write_libraries(&etc, &format!("{LIBRARY_DIR}-"), first)?;
+    write_libraries(&etc, &format!("{LIBRARY_DIR}-"), LIBRARY, first)?;
     replace_inside(root, PRELOAD_FILE, &usual, &updated)
+}
+
+/// Returns whether the new programs of a sandbox load the library.
+pub(crate) fn is_library_preloaded(root: &Path) -> bool {
+    let listed = read_inside(root, PRELOAD_FILE).unwrap_or_default();
+    find_bytes(&listed, LIBRARY_NAME.as_bytes()).is_some()
 }
 
 /// Returns the usual line of `ld.so.preload`, and that after [`update_library`]. They differ in one
@@ -96,9 +108,14 @@ fn open_etc(root: &Path) -> io::Result<Option<OwnedFd>> {
 
 /// Writes each library into the directory that is named by `prefix` and its platform. Returns
 /// whether all those directories are new.
-fn write_libraries(parent: &OwnedFd, prefix: &str, first_device: u64) -> io::Result<bool> {
-    let (mut own, device) = (LIBRARY.to_vec(), first_device.to_ne_bytes());
-    if let Some(at) = find_first_device(LIBRARY) {
+fn write_libraries(
+    parent: &OwnedFd,
+    prefix: &str,
+    native: &[u8],
+    first_device: u64,
+) -> io::Result<bool> {
+    let (mut own, device) = (native.to_vec(), first_device.to_ne_bytes());
+    if let Some(at) = find_first_device(native) {
         own[at..at + device.len()].copy_from_slice(&device);
     }
     // The loader replaces `$PLATFORM` by one of these names.

@@ -18,6 +18,8 @@ pub struct FirstFiles {
     /// Further lines of `/etc/hosts`.
     #[serde(default)]
     extra_hosts: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    own_size: bool,
 }
 
 impl FirstFiles {
@@ -26,6 +28,7 @@ impl FirstFiles {
         Self {
             hostname: hostname.to_owned(),
             extra_hosts: spec.extra_hosts.iter().map(describe).collect(),
+            own_size: spec.own_size,
             resolv_conf: match spec.network {
                 Network::None => String::new(),
                 Network::Nat | Network::PrivateNat => resolv_conf::build_for_sandbox(),
@@ -41,7 +44,7 @@ impl FirstFiles {
                 .context(|| "cannot write /etc/hosts in the sandbox".into())?;
         }
         if is_new {
-            install_library(root).context(|| "cannot write /etc/tidepool".into())?;
+            install_library(root, self.own_size).context(|| "cannot write /etc/tidepool".into())?;
         }
         Ok(())
     }

@@ -24,12 +24,17 @@ pub fn update_git_config(root: &Path) -> io::Result<()> {
 }
 
 /// Reads the start of a file of a sandbox. A missing file counts as empty.
-pub(super) fn read_inside(root: &Path, path: &str) -> io::Result<Vec<u8>> {
+pub(crate) fn read_inside(root: &Path, path: &str) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if let Some(file) = open_inside(root, path, OFlags::RDONLY)? {
         file.take(MAX_READ_BYTES).read_to_end(&mut bytes)?;
     }
     Ok(bytes)
+}
+
+/// Returns whether a sandbox has a regular file at a path.
+pub(crate) fn has_file_inside(root: &Path, path: &str) -> bool {
+    matches!(open_inside(root, path, OFlags::RDONLY), Ok(Some(_)))
 }
 
 /// Overwrites each `old` in a file of a sandbox with `new`. Both have one length, since CRIU

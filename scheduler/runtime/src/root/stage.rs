@@ -52,6 +52,11 @@ impl Stage<'_> {
         self.0.join("cgroups")
     }
 
+    /// The files that show the sandbox its own size.
+    pub(crate) fn own_size(self) -> PathBuf {
+        self.0.join("own-size")
+    }
+
     /// An empty directory, to cover others with.
     pub(crate) fn empty(self) -> PathBuf {
         self.0.join("empty")

@@ -21,6 +21,8 @@ pub(crate) struct Container {
     pub(crate) root: PathBuf,
     /// Its own memory limit, while it has a higher one.
     pub(crate) due_memory_limit: Mutex<Option<u64>>,
+    /// Why `own_size` does not reach most of its programs.
+    pub(crate) size_gap: Option<&'static str>,
 }
 
 #[async_trait]

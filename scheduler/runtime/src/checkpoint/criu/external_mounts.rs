@@ -116,7 +116,7 @@ impl ContainerMounts {
             let (path, is_bind) = (mount.destination.as_path(), mount.kind == "bind");
             // These lie on other mounts, which bring their mount points along.
             let is_below = |top| path.parent().is_some_and(|p| p.starts_with(top));
-            let point = if ["/dev", "/sys"].into_iter().any(is_below) {
+            let point = if ["/dev", "/proc", "/sys"].into_iter().any(is_below) {
                 path.to_owned()
             } else {
                 let outer = bound.iter().rev().find_map(|(outer, point)| {

@@ -1,7 +1,7 @@
 //! The host's work around CRIU's restore: it edits the images before, and completes the frozen
 //! processes afterwards. `restore` calls this.
 
-use super::files::cgroup_mounts;
+use super::files::{cgroup_mounts, size_files};
 use super::files::{inotify_paths, proc_files, removed_dirs, removed_files, volume_files};
 use super::list::Repairs;
 use super::processes::stand_ins::PlannedTree;
@@ -49,6 +49,7 @@ impl PendingRepairs {
         let mut images = Images::new(&target.images);
         this.edit_images(&mut images).map_err(fail_restore)?;
         cgroup_mounts::edit_images(target, &mut images).map_err(fail_restore)?;
+        size_files::edit_images(record, &mut images).map_err(fail_restore)?;
         volume_files::edit_images(&mut images).map_err(fail_restore)?;
         Ok((this, images))
     }

@@ -14,5 +14,6 @@ pub(crate) mod record_locks;
 pub(crate) mod removed_dirs;
 pub(crate) mod removed_files;
 pub(crate) mod shared_volumes;
+pub(crate) mod size_files;
 pub(crate) mod terminals;
 pub(crate) mod volume_files;

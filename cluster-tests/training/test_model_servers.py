@@ -117,7 +117,9 @@ def kill_hosts(trainer):
 
 @pytest.fixture(scope="module")
 def token():
-    ask_lasting_host("team", "create", "lab", "--image=*", f"--model-at={TRAINER}:8200")
+    ask_lasting_host(
+        "team", "create", "lab", "--image=*", "--own-size", f"--model-at={TRAINER}:8200"
+    )
     return ask_lasting_host("token", "create", "trainer", "--team=lab")["token"]
 
 

@@ -32,7 +32,9 @@ async def main(image: str, count: int, run: Path) -> list[int | None]:
     saved, labels = run / "rewards.json", {"run": run.name}
     async with AsyncClient() as client:
         if not saved.exists():
-            sandbox = await client.create(image, cwd="/code", labels=labels, key=run.name)
+            sandbox = await client.create(
+                image, cwd="/code", cpus=2, own_size=True, labels=labels, key=run.name
+            )
             await sandbox.take_over()
             start = await sandbox.checkpoint(key="start")
             forks = await sandbox.fork_many(count, checkpoint=start, key="rollouts")

@@ -33,7 +33,10 @@ async def roll_out(fork: AsyncSandbox, action: int) -> int:
 
 
 async def main(image: str, count: int) -> list[int]:
-    async with AsyncClient() as client, await client.create(image) as sandbox:
+    async with (
+        AsyncClient() as client,
+        await client.create(image, cpus=2, own_size=True) as sandbox,
+    ):
         await sandbox.start(["python3", "-c", GAME])
         await take_step(sandbox, 10)  # All rollouts share this beginning.
         forks = await sandbox.fork_many(count, checkpoint=await sandbox.checkpoint())

@@ -27,7 +27,7 @@ async def grow_branch(trunk: AsyncSandbox, turn: int, first: int) -> tuple[str, 
 
 
 async def main(image: str) -> list[str]:
-    async with AsyncClient() as client, await client.create(image) as trunk:
+    async with AsyncClient() as client, await client.create(image, cpus=2, own_size=True) as trunk:
         turns = await roll_out(trunk, 0, "a")
         growing = [grow_branch(trunk, turns[first - 1], first) for first in BRANCH_POINTS]
         branches = await asyncio.gather(*growing)

@@ -38,7 +38,7 @@ class Record:
     # The time of the last pass, and the digest of the subject's paths at that time.
     passed_at: float = 0
     digest: str = ""
-    # Chooses the seeds of the chaos test. Only a pass in CI moves it on.
+    # Chooses the chaos test's seeds and the daemons' shortcuts. Only a pass in CI moves it on.
     turn: int | None = None
 
 

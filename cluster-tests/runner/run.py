@@ -1,6 +1,7 @@
 """Carries out plans: their needs, the build, their steps and their tests."""
 
 import os
+import shlex
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -8,9 +9,10 @@ from pathlib import Path
 
 from choose import Form, Plan, Record, can_pass_without, leave_out_unmet, list_needs
 from needs import find_unmet, install_needs
+from older_kernel import choose_variables
 from records import digest_paths, read_records, write_record
-from report import Report
-from shell import read_output
+from report import Report, say
+from shell import has_succeeded, read_output
 from table import Need, Table
 
 NEXTEST_OPTIONS = {
@@ -26,6 +28,19 @@ FIND_LEFTOVERS = """for _ in {1..10}; do
 done
 die "the tests left this behind:"$'\\n'"$left"
 """
+
+
+def allows_probes(name: str) -> bool:
+    return has_succeeded(f'"$CARGO_TARGET_DIR/debug/tidepool-host" --check --probes {name}')
+
+
+def build_test_command() -> str:
+    """Returns the command that runs the tests, with the variables of `TIDEPOOL_TEST_TURN`."""
+    turn = int(os.environ.get("TIDEPOOL_TEST_TURN", "0"))
+    variables = [f"{name}={value}" for name, value in choose_variables(turn, allows_probes).items()]
+    if variables:
+        say(f"with TIDEPOOL_TEST_TURN={turn}, the daemons get {' '.join(variables)}")
+    return f'{shlex.join(["env", *variables])} cluster-tests/runner/run-tests "$@"'
 
 
 class Run:
@@ -82,7 +97,7 @@ class Run:
         results = {name: self.report.run_step(name, step) for name, step in plan.steps.items()}
         tests_passed = not plan.tests or self.report.run_step(
             f"tests{label}",
-            'cluster-tests/runner/run-tests "$@"',
+            build_test_command(),
             f"--filterset={plan.tests}",
             *NEXTEST_OPTIONS[plan.form],
         )

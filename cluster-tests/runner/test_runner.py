@@ -13,6 +13,7 @@ from check_release import find_missing_long_runs
 from check_table import find_unselected_folders, find_wrong_entries, find_wrong_filters
 from choose import Form, Record, build_plan, can_pass_without, leave_out_unmet, order_subjects
 from main import UsageError, describe_omissions, parse_arguments
+from older_kernel import choose_variables
 from paths import select_subjects
 from table import parse_table, read_table
 
@@ -115,6 +116,18 @@ class Order(unittest.TestCase):
 
     def test_commit_chooses_the_start_on_a_new_machine_without_history(self):
         self.assertEqual([self.order(n) for n in (0, 1, 5)], ["a b c", "b c a", "c a b"])
+
+
+class OlderKernel(unittest.TestCase):
+    def test_each_second_run_lacks_the_newer_shortcuts_and_the_probe_sets_take_turns(self):
+        runs = [choose_variables(turn, lambda _: True) for turn in range(4)]
+        self.assertEqual(runs[::2], [{}, {}])
+        self.assertEqual([run["TIDEPOOL_PROBES"] for run in runs[1::2]], ["trampoline", "ext4"])
+        self.assertIn("write-tracking", runs[1]["TIDEPOOL_WITHOUT_SHORTCUT"])
+
+    def test_probe_set_that_the_machine_refuses_is_left_out(self):
+        self.assertEqual(choose_variables(1, "ext4".__eq__)["TIDEPOOL_PROBES"], "ext4")
+        self.assertEqual(list(choose_variables(1, lambda _: False)), ["TIDEPOOL_WITHOUT_SHORTCUT"])
 
 
 VM = "scheduler/runtime/src/vm/qemu.rs"

@@ -15,6 +15,7 @@ use tidepool_testing::has_happened_within;
 
 use crate::api::{Api, calls};
 use crate::cleanup::try_quick_cleanup;
+use crate::kernel::list_absent_shortcuts;
 use crate::network::spawn_in;
 use crate::output::{CommandOutput, describe_exec, exit_code_of, id_of};
 use crate::prepared::PreparedStates;
@@ -318,6 +319,12 @@ impl TestHost {
         command.env("TIDEPOOL_MASK_CPU_WAIT", "100");
         command.env("TIDEPOOL_MASK_LOST_TIME", "0s");
         command.args(&self.options).envs(self.env.clone());
+        // A test's own option would replace the run's variable.
+        if self.daemon_release.is_none() {
+            for name in list_absent_shortcuts() {
+                command.args(["--without-shortcut", &name]);
+            }
+        }
         if let Some(criu) = &self.criu {
             command.arg("--criu").arg(criu);
         }

@@ -37,7 +37,14 @@ fn allows_ext4_probes() -> bool {
     is_linux_at_least(6, 2) && Path::new("/sys/fs/ext4").exists()
 }
 
-/// Returns whether a host uses a shortcut. From the kernel version `since` on, it must.
+/// Lists the shortcuts that no daemon of this run has, as on an older kernel.
+pub(crate) fn list_absent_shortcuts() -> Vec<String> {
+    let names = std::env::var("TIDEPOOL_WITHOUT_SHORTCUT").unwrap_or_default();
+    names.split_terminator(',').map(String::from).collect()
+}
+
+/// Returns whether a host uses a shortcut. From the kernel version `since` on, it must, unless
+/// this run lacks that shortcut.
 #[track_caller]
 pub fn check_shortcut(host: &TestHost, name: &str, since: (u32, u32)) -> bool {
     let shown = host.cli(["host", "show"]).json();
@@ -45,6 +52,8 @@ pub fn check_shortcut(host: &TestHost, name: &str, since: (u32, u32)) -> bool {
     let shortcut = shortcuts.find(|shortcut| shortcut["name"] == name);
     let shortcut = shortcut.unwrap_or_else(|| panic!("no shortcut {name} in {shown}"));
     let is_on = shortcut["on"] == true;
-    assert!(is_on || !is_linux_at_least(since.0, since.1), "{shortcut}");
+    let is_absent = list_absent_shortcuts().iter().any(|absent| absent == name);
+    let is_due = is_linux_at_least(since.0, since.1) && !is_absent;
+    assert!(is_on || !is_due, "{shortcut}");
     is_on
 }

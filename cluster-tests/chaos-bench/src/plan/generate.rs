@@ -4,8 +4,8 @@
 use tidepool_cluster_tests::random::Random;
 
 use super::script::{
-    Action, Fault, GROUP, GROUP_WITH_VOLUME, MODEL_SERVER, NO_MOUNT, OWN_VOLUME, Operation,
-    SANDBOXES, SMALL_MEMORY, Script, Setup, Step, Version,
+    Action, Fault, GROUP, GROUP_WITH_VOLUME, MODEL_SERVER, NO_MOUNT, OWN_SIZE, OWN_VOLUME,
+    Operation, SANDBOXES, SMALL_MEMORY, Script, Setup, Step, Version,
 };
 
 /// Operations with their weights. Every seed has these.
@@ -226,6 +226,7 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
         let random = &mut Random::new(seed.rotate_left(24) ^ 122);
         insert_operation(&mut script.steps, Operation::FollowIntoFork, 8, random);
         choose_way_of_memory(&mut script.setup, seed);
+        add_own_sizes(&mut script.setup, seed);
     }
     let setup = &mut script.setup;
     if version >= Version::V0_6 && setup.store_nodes == 0 && seed % 3 == 1 {
@@ -255,6 +256,17 @@ fn choose_way_of_memory(setup: &mut Setup, seed: u64) {
     for option in &options[..*random.pick(&[0, 0, 1, 2])] {
         if !setup.host_options.iter().any(|own| own == option) {
             setup.host_options.push((*option).into());
+        }
+    }
+}
+
+/// The first resize of such a sandbox gives it a second CPU.
+fn add_own_sizes(setup: &mut Setup, seed: u64) {
+    let random = &mut Random::new(seed.rotate_left(24) ^ 123);
+    for options in &mut setup.sandbox_options {
+        if random.one_in(3) {
+            options.retain(|option| !option.starts_with("--cpus"));
+            options.extend([OWN_SIZE, "--cpus=1"].map(String::from));
         }
     }
 }

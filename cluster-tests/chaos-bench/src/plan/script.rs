@@ -16,6 +16,8 @@ pub(crate) const MIXED_RELEASE: &str = "9e7b7274";
 pub(crate) const SMALL_MEMORY: &str = "--total-memory=160MiB";
 /// The option with which each new sandbox of a place keeps its files in a volume of its own.
 pub(crate) const OWN_VOLUME: &str = "--volume=OWN:/w";
+/// The option with which the programs of a sandbox count its limits, and not the host's size.
+pub(crate) const OWN_SIZE: &str = "--own-size";
 
 /// The options with which a sandbox asks the model on the client's machine directly.
 pub(crate) const MODEL_SERVER: [&str; 2] = [

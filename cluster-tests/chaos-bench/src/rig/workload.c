@@ -262,6 +262,15 @@ static int converse(long steps) {
     return 0;
 }
 
+// The list of online CPUs is "0" or "0-LAST".
+static void count_cpus(const char *expected) {
+    if (!expected) return;
+    char list[32] = "";
+    must(read(must(open("/sys/devices/system/cpu/online", O_RDONLY), "online"), list, sizeof list - 1), "online");
+    long count = list[1] == '-' ? atol(list + 2) + 1 : 1;
+    if (count != atol(expected)) errx(1, "%ld CPUs are online, and the limit is %s", count, expected);
+}
+
 // One write to the outside, never retried. `payment` is the server's address and a path.
 static void pay(const char *payment) {
     char address[16], path[64];
@@ -336,6 +345,7 @@ int main(int argc, char **argv) {
     must(flock(must(open("/chaos", O_RDONLY), "/chaos"), LOCK_EX), "flock");
     drop_ballast();
     report_files();
+    count_cpus(getenv("CPUS"));
     pay(getenv("PAYMENT"));
     act(name_slot(asked.slot));
 }

@@ -15,6 +15,7 @@ mod life;
 mod lifetimes;
 mod logs;
 mod model_calls;
+mod own_size;
 mod placement;
 mod ready;
 mod resize;

@@ -9,6 +9,7 @@ use tidepool_proto::api::{ExecRequest, IncidentKind, SandboxState};
 
 use super::groups::choose_service;
 use super::incidents::{check_replay, check_result};
+use super::own_size::expect_cpus;
 use crate::plan::model::{Command, SLOTS, Sandbox, State};
 use crate::plan::script::{Action, name_variant};
 use crate::rig::machines::CLIENT;
@@ -95,6 +96,7 @@ fn send_request(
 ) -> Checked<ExecAnswer> {
     let name = sandbox.name.clone();
     request.service = choose_service(sandbox, command.action);
+    (request.env).extend(expect_cpus(world, sandbox, command.action)?);
     if pays(sandbox, command) {
         request
             .env

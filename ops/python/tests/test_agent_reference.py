@@ -22,7 +22,7 @@ from agents.sandbox import Manifest, SandboxAgent, SandboxRunConfig, errors
 from agents.sandbox.sandboxes.docker import DockerSandboxClient, DockerSandboxClientOptions
 from agents.testing import ModelStep, ScriptedModel, assistant_message, function_call
 from awkward_steps import STEPS, Read, Run, Talk, Write, select_steps
-from cluster import IMAGE
+from cluster import IMAGE, long
 from deepagents import create_deep_agent
 from deepagents.backends import LocalShellBackend
 from docker import DockerClient
@@ -198,6 +198,32 @@ def test_mini_swe_agent_sees_the_same_as_under_docker(engine):
 
     staying = {"command without a directory": "<exception>.*-1", "huge output": "2000000"}
     assert_same_but(*play_both(play, DockerEnvironment, TidepoolEnvironment), staying)
+
+
+@long
+def test_harbor_sees_the_same_as_under_docker(engine, tmp_path):
+    (task := tmp_path / "task/environment").mkdir(parents=True)
+    # Harbor makes the working directory only for a task that has files.
+    (task / "given").touch()
+    (task.parent / "instruction.md").write_text(WORKDIR)
+    (task.parent / "task.toml").write_text(
+        f'[environment]\ndocker_image = "{IMAGE}"\nworkdir = "{WORKDIR}"\n'
+    )
+    harbor = Path(os.environ["TIDEPOOL_TEST_HARBOR"], "bin/harbor")
+    path = f"{os.environ['PYTHONPATH']}:{Path(__file__).parent}"
+
+    def play(environment):
+        jobs = tmp_path / environment.partition(".")[0]
+        command = [harbor, "run", "--path", task.parent, "--jobs-dir", jobs, "--env", environment]
+        command += ["--agent", "harbor_steps:StepsAgent", "--disable-verification"]
+        subprocess.run(command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": path}, check=True)
+        logs = list(jobs.rglob("seen.json"))
+        assert logs, [path.read_text() for path in jobs.rglob("exception.txt")]
+        return json.loads(logs[0].read_text())
+
+    staying = dict.fromkeys(UNSTARTABLE, "^126: ") | {"huge output": "2000000"}
+    adapter = "tidepool.adapters.harbor:TidepoolEnvironment"
+    assert_same_but(*play_both(play, "docker", adapter), staying)
 
 
 class ToolCaller(GenericFakeChatModel):

@@ -183,6 +183,7 @@ fn ceilings_bench_counts_overlaps_and_reads() {
     if is_long_run() {
         figures += " parallel_forks parallel_failovers quota_ratio creation_syncs_ratio";
         figures += " commit_cpu_ratio node_thread_ratio read_all_cpu_ratio";
+        figures += " upload_cpu_ratio turn_cpu_ratio";
     } else {
         options += " --parts=crowd,reads";
     }
@@ -223,8 +224,9 @@ fn soak_bench_writes_and_follows_the_disks() {
 
 #[test]
 fn store_bench_times_commits_puts_and_reads() {
-    let figures = "commit_ms_p50 disk_bytes_per_replica_byte ratio_vs_raw_disk read_ratio_vs_quic";
-    run_bench("store", "--quick --rounds=1 --no-etcd", figures);
+    let figures = "commit_ms_p50 disk_bytes_per_replica_byte ratio_vs_raw_disk read_ratio_vs_quic \
+        peers_random_tidepool_wall_s peers_root_tidepool_wall_s";
+    run_bench("store", "--quick --rounds=1 --no-etcd --no-peers", figures);
 }
 
 #[test]

@@ -2,8 +2,10 @@
 
 use std::fs;
 
-use tidepool_cluster_tests::SharedHost;
-use tidepool_cluster_tests::output::stdout_of;
+use tidepool_cluster_tests::api::calls;
+use tidepool_cluster_tests::output::{stdout_of, verdict_of};
+use tidepool_cluster_tests::{SharedHost, run_command};
+use tidepool_proto::api::files::FileQuery;
 
 /// Keeps making and removing files in `/logs`, beside 100 that stay.
 const CHURN: &str = "mkdir /logs; cd /logs; for i in $(seq 100); do echo $i >keep$i; done
@@ -49,4 +51,50 @@ fn copies_need_no_workdir_follow_links_and_skip_vanished_files() {
     assert!(refused.stderr.contains("/code/new"), "{refused:?}");
     let again = host.cli("exec a -w / -- cat /root/again".split(' ')).json();
     assert_eq!(stdout_of(&again), "hello");
+}
+
+/// The host writes such a file into the tool's pipe, which each dump reads.
+#[test]
+fn large_upload_stays_whole_beside_dumps_and_fails_with_its_cause() {
+    let (host, dir) = (SharedHost::borrow(), tempfile::tempdir().unwrap());
+    let local = dir.path().join("large").display().to_string();
+    run_command("sh", &["-c", "head -c 60000001 /dev/urandom >$0", &local]);
+    let sum = run_command("sh", &["-c", "cksum <$0", &local]);
+    host.cli("sandbox create a small --disk 128M".split(' '))
+        .json();
+    host.cli(["fork", "a", "b"]).json();
+    host.cli(["restore", "a", "--force"]).json();
+    for name in ["a", "b"] {
+        let target = format!("{name}:/large");
+        let mut copy = host.command(["cp", &local, &target]).spawn().unwrap();
+        let status = loop {
+            let turn = host.exec(name, "sleep 999 >/dev/null 2>&1 &");
+            assert!(["processes", "full"].contains(&verdict_of(&turn)), "{turn}");
+            if let Some(status) = copy.try_wait().unwrap() {
+                break status;
+            }
+        };
+        assert!(status.success());
+        host.cli(["restore", name, "--force"]).json();
+        let seen = stdout_of(&host.exec(name, "cksum </large"));
+        assert_eq!(seen.trim(), sum.trim());
+    }
+    host.exec("a", "head -c 30000000 /dev/urandom >/ballast");
+    let refused = host.cli(["cp", &local, "a:/second"]);
+    assert!(refused.stderr.contains("No space left"), "{refused:?}");
+
+    let query = FileQuery {
+        path: "/large".into(),
+        key: "once".into(),
+        ..FileQuery::default()
+    };
+    let write = |byte| calls::write_file("b", &query, vec![byte; 3 << 20].into());
+    for _ in 0..2 {
+        assert_eq!(host.api().ask(write(1)).unwrap().bytes, 3 << 20);
+    }
+    let refused = host.api().ask(write(2)).unwrap_err();
+    assert!(
+        format!("{refused:#}").contains("other content"),
+        "{refused:#}"
+    );
 }

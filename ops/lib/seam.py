@@ -37,6 +37,7 @@ SHARED = re.compile(
     r"|InitClient|INIT_PORT\w*|Key|Job\w*|LogPiece|Finished|ExitStatus|ErrorKind|SignalScope"
     r"|NetworkProblem|LinkRange|Router|NameAnswer|Traffic|ListenerPlace|join_helper_cgroup"
     r"|list_search_domains|BoundDir|AS_SERVICE|TMPFS_PREFIX|WITHOUT_LOGIN|PIPED_SSH_PREFIX"
+    r"|AlignedHasher|Blocker|CpuWait|InputPipe"
 )
 RUNTIME_PATH = re.compile(r"\btidepool_runtime\b(?:::(\{[^}]*\}|\w+))?")
 

@@ -54,11 +54,21 @@ def read_thread_cpu_s(pid: int) -> dict[str, float]:
     return times
 
 
+def write_random_bytes(file: Path, megabytes: int) -> None:
+    with file.open("wb") as out:
+        out.writelines(os.urandom(10**6) for _ in range(megabytes))
+
+
 def measure_data(stage: Stage, megabytes: int) -> dict[str, float]:
     """Returns CPU seconds."""
     api, file = stage.add_host("host"), stage.directory / "random"
-    with file.open("wb") as out:
-        out.writelines(os.urandom(10**6) for _ in range(megabytes))
+    write_random_bytes(file, megabytes)
+    api.create("keyed", IMAGE)
+    flush_disk(stage.directory)
+    path = "sandboxes/keyed/files/content?path=/upload&key=upload"
+    upload_s = measure_cpu_s(lambda: api.call("PUT", path, file))
+    # The store would not take the same bytes again.
+    write_random_bytes(file, megabytes)
     api.create("files", IMAGE)
     api.call("PUT", "sandboxes/files/files/content?path=/upload&defer=true", file)
     file.unlink()
@@ -67,6 +77,7 @@ def measure_data(stage: Stage, megabytes: int) -> dict[str, float]:
     commit_s = measure_cpu_s(lambda: api.exec("files", "true"))
     thread_s = max(now - before[name] for name, now in read_thread_cpu_s(api.pid).items())
     api.forget("files")
+    api.forget("keyed")
 
     mebibytes = megabytes * 1024 // 1000
     api.create("heap", IMAGE)
@@ -82,4 +93,5 @@ def measure_data(stage: Stage, megabytes: int) -> dict[str, float]:
             raise ChildProcessError(f"the restored server has read {pages!r} pages")
 
     read_s = measure_cpu_s(restore_and_read)
-    return {"commit_cpu": commit_s, "node_thread": thread_s, "read_all_cpu": read_s}
+    of_files = {"upload_cpu": upload_s, "commit_cpu": commit_s, "node_thread": thread_s}
+    return of_files | {"read_all_cpu": read_s}

@@ -97,7 +97,9 @@ def measure_upload(part: Part) -> None:
             dd = ["dd", f"if={source}", f"of={copy}", "bs=1M", "conv=fsync"]
             add("synced_copy", time_command(*dd))
             began_ms = now_ms()
-            written = api.call("PUT", f"sandboxes/{sandbox}/files/content?path=/upload", source)
+            # With a key, as the Python client sends it, the host also takes a digest.
+            path = f"sandboxes/{sandbox}/files/content?path=/upload&key=upload"
+            written = api.call("PUT", path, source)
             add("upload", now_ms() - began_ms)
             if written["bytes"] != size:
                 raise BenchError(f"{written['bytes']} of {size} bytes have arrived")

@@ -5,6 +5,7 @@
 //! of both, and the server with another hash. Then each direction has its own key and frame
 //! counter, so nobody can replay, reorder or reflect a frame.
 
+use crate::aligned_hasher::AlignedHasher;
 use crate::{MAX_FRAME, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION};
 
 /// The key that both ends hold.
@@ -149,7 +150,7 @@ pub struct Seal {
 
 impl Seal {
     fn tag(&mut self, payload: &[u8]) -> blake3::Hash {
-        let mut h = blake3::Hasher::new_keyed(&self.key);
+        let mut h = AlignedHasher::new(blake3::Hasher::new_keyed(&self.key));
         h.update(&self.counter.to_le_bytes());
         h.update(payload);
         self.counter += 1;

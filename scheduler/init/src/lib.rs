@@ -7,6 +7,7 @@
 //! [`message`] defines requests and events, [`auth`] the handshake and the frames, and [`wire`] the
 //! encoding; [`wire_v1`] is that of version 1. A connection is attached to at most one job.
 
+pub mod aligned_hasher;
 pub mod auth;
 mod digest;
 pub mod message;

@@ -84,7 +84,7 @@ pub mod vm;
 pub use checkpoint::{Delivery, LazyPlan, StoredImages};
 pub use checkpoint::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};
 pub use checkpoint::{EagerRestore, LargeMemory, LazyRestore, OpenPack, PageServerState};
-pub use checkpoint::{PreparedVolumes, use_wait_reader};
+pub use checkpoint::{ImageEstimate, PreparedVolumes, use_wait_reader};
 pub use config::{
     BoundDir, HostMount, INIT_PORTS_OF_GROUP, Layers, MemberSetup, Network, RuntimeConfig,
     SandboxName, SandboxSpec, TotalLimits,
@@ -94,6 +94,7 @@ pub use container::call_watch::CallWatch;
 pub use container::containers::{Capabilities, Containers, Created, State};
 pub use container::dumps::Dump;
 pub use container::groups::Groups;
+pub use container::input_pipe::InputPipe;
 pub use container::restores::RestoreWarnings;
 pub use container::spares::SpareContainer;
 pub use error::{Result, SandboxError};
@@ -123,6 +124,7 @@ pub use root::new_files::update_git_config;
 pub use sandbox_freezer::SandboxFreezer;
 pub use shortcuts::{Shortcut, Shortcuts};
 pub use tidepool_init::PORT as INIT_PORT;
+pub use tidepool_init::aligned_hasher::AlignedHasher;
 pub use tidepool_init::auth::Key;
 pub use tidepool_init::message::{
     ErrorKind, ExitStatus, JobDetails, JobInfo, LogPiece, SignalScope,

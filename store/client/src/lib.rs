@@ -57,7 +57,7 @@ pub use client::lookups::SandboxChanges;
 pub use config::ClientConfig;
 // Store nodes use these too.
 pub use connection::tls::tls_config;
-pub use connection::{frame, transport};
+pub use connection::{buffers, frame, transport};
 pub use error::ClientError;
 pub use identity::{ClientIdentity, IdentityError};
 pub use records::{Commit, ExpiryFacts, Pinned, PutStats, SandboxRecord, StoreStatus};

@@ -7,7 +7,7 @@ use tidepool_proto::wire::request;
 use tidepool_proto::{ChunkName, NodeId};
 use tidepool_store_client::{OwnNode, OwnPut};
 
-use crate::api::chunks::put_bodies;
+use crate::api::chunks::{Origin, put_bodies};
 use crate::context::NodeContext;
 
 /// Reaches the bodies that one node has. It does not keep the node alive.
@@ -36,7 +36,8 @@ impl OwnNode for OwnBodies {
         Box::pin(async move {
             let context = context.filter(|context| !context.driver.is_stuck())?;
             context.counters.add_request();
-            put_bodies(&context, request, bodies).await.ok()
+            let stored = put_bodies(&context, request, bodies, Origin::OwnProcess);
+            stored.await.ok()
         })
     }
 }

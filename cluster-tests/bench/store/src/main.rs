@@ -6,11 +6,13 @@
 //!   process.
 //! - The store uses QUIC with mutual TLS. etcd uses HTTP/2 without TLS, and its clients talk
 //!   directly to the leader. Both differences favour etcd.
-//! - [`replicated`] measures several nodes, [`single`] one node and latencies.
+//! - [`replicated`] measures several nodes, [`single`] one node and latencies, and [`peers`] a
+//!   host's commit.
 
 mod cluster;
 mod etcd;
 mod load;
+mod peers;
 mod process;
 mod quic;
 mod replicated;
@@ -21,7 +23,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Parser;
 use serde_json::{Value, json};
 use tidepool_cluster_tests::figures::{ReportOptions, report_outcome, round};
@@ -30,8 +32,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::cluster::Cluster;
 use crate::quic::Quic;
 
-/// Compares the store with etcd, the raw disk, plain QUIC, and the latency of one sync and round
-/// trip.
+const PARTS: [&str; 5] = ["replicated", "commits", "disk", "reads", "peers"];
+
+/// Compares the store with etcd, the raw disk, plain QUIC, the latency of one sync and round trip,
+/// restic and borg.
 #[derive(Debug, Parser)]
 #[command(name = "ops/bench store")]
 pub(crate) struct Options {
@@ -52,8 +56,11 @@ pub(crate) struct Options {
     /// Measure the store without etcd
     #[arg(long)]
     no_etcd: bool,
-    /// Parts to run
-    #[arg(long, value_delimiter = ',', default_values = ["replicated", "commits", "disk", "reads"], value_parser = ["replicated", "commits", "disk", "reads"])]
+    /// Measure a host's commit without restic and borg
+    #[arg(long)]
+    no_peers: bool,
+    /// Parts to run. The part `peers` runs a sandbox, so it needs root
+    #[arg(long, value_delimiter = ',', default_values = PARTS, value_parser = PARTS)]
     parts: Vec<String>,
     /// Directory for a temporary data directory
     #[arg(long, default_value = "/var/tmp")]
@@ -128,6 +135,16 @@ async fn run(options: &Options) -> Result<()> {
             print_result("reads", &value);
             all["read_ratio_vs_quic"] = json!(round(ratio));
             all["reads"] = value;
+        }
+    }
+    if options.has("peers") {
+        // The rig's client has a runtime of its own.
+        let measure = || peers::measure(options, dir.path());
+        let measured = std::thread::scope(|scope| scope.spawn(measure).join());
+        let figures = measured.map_err(|_| anyhow!("the host has failed"))??;
+        print_result("peers", &json!(figures));
+        for (name, value) in figures {
+            all[name] = value;
         }
     }
     if options.output.json {

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 /// Clock ticks per second in `/proc`, equal on all supported architectures.
-const TICKS_PER_SECOND: f64 = 100.0;
+pub(crate) const TICKS_PER_SECOND: f64 = 100.0;
 
 /// A child process. Dropping it kills the process.
 pub(crate) struct Process(Child);

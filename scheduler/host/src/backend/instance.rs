@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tidepool_fs::ChunkSource;
 use tidepool_proto::api::SandboxUsage;
-use tidepool_runtime::{InitClient, Router, SandboxName, SandboxSpec, Traffic};
+use tidepool_runtime::{InitClient, InputPipe, Router, SandboxName, SandboxSpec, Traffic};
 use tidepool_scheduler_core::merge::Merge;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -139,6 +139,11 @@ pub(crate) trait Interior: Send + Sync {
     async fn has_file(&self, path: &str) -> bool;
 
     async fn list_processes(&self) -> Result<Vec<ProcessInfo>>;
+
+    /// Opens a way into the input of the job with this pid that passes init by, if there is one.
+    async fn open_input(&self, _pid: u32) -> Option<InputPipe> {
+        None
+    }
 }
 
 pub(crate) struct ProcessInfo {

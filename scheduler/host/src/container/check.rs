@@ -190,7 +190,8 @@ impl Trial<'_> {
         started.context("a sandbox does not start")?;
         print_line("sandbox", "started");
         let (runtime, name) = (self.runtime, &self.name);
-        let images = dumps.make_dir(runtime.estimate_images(name).await?).await?;
+        let estimate = runtime.estimate_images(name, true).await?;
+        let images = dumps.make_dir(estimate.bytes).await?;
         runtime.checkpoint(name, &images.path()).await?;
         print_line("sandbox", "dumped");
         runtime.destroy(name).await?;

@@ -281,7 +281,7 @@ impl<'a> Starter<'a> {
         let mut containers = Vec::new();
         for (position, (starter, own)) in starters.iter().zip(&all.members).enumerate() {
             let container = Arc::new(Container {
-                resources: runtime.resources().clone(),
+                runtime: runtime.clone(),
                 name: own.name.clone(),
                 init_pid: own.init_pid,
                 root: self.launch.dir.locate_root(own.service.as_deref()),

@@ -14,7 +14,7 @@ use tidepool_proto::api::files::*;
 use tidepool_proto::api::{ExecEvent, ExecRequest};
 use tidepool_proto::turn::{ExitStatus, TurnRecord};
 use tidepool_proto::turn_notes::TurnNote;
-use tidepool_runtime::{ExitStatus as JobStatus, JobControl};
+use tidepool_runtime::ExitStatus as JobStatus;
 use tokio::sync::mpsc;
 
 use crate::error::{HostError, Result};
@@ -23,6 +23,7 @@ use crate::host::sandbox_ref::SandboxRef;
 use crate::key::checked_key;
 use crate::operations::exec::{check_request, run_exec};
 use crate::operations::replays::note_replayed_change;
+use crate::operations::uploads::{ToolInput, describe_broken_upload, send_content};
 use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::commands::MAX_COMMAND;
 use crate::sandbox::file_job::{FileJob, FileResult, ToolSetup, are_anchored, check_exit};
@@ -34,8 +35,6 @@ use crate::turn::command::FinishedCommand;
 const MAX_DOCUMENT: usize = 48 << 20;
 /// Uploads up to this size are buffered in memory and written one at a time.
 const SMALL_FILE: usize = 1 << 20;
-/// The hex digits of a content's digest that a turn keeps.
-const DIGEST_DIGITS: usize = 32;
 
 /// The most paths of a listing that are checked one by one for unsaved changes.
 const MAX_SHOWN_PATHS: usize = 1000;
@@ -172,7 +171,7 @@ impl Files {
         }
         // Small writes go one by one, which is faster: no turn has to dump the running file tool of
         // another write.
-        let mut _alone = None;
+        let mut alone = None;
         if content
             .size_hint()
             .upper()
@@ -182,7 +181,7 @@ impl Files {
                 .await
                 .map_err(describe_broken_upload)?
                 .into();
-            _alone = Some(self.sandbox.lock_small_writes().await);
+            alone = Some(self.sandbox.lock_small_writes().await);
         }
         let operation = if query.archive { "unpack" } else { "write" };
         let place = self.service.as_ref().map(|service| format!("[{service}] "));
@@ -194,7 +193,8 @@ impl Files {
             && let Some(first) = self.find_committed(&turn).await?
         {
             // A repeated request writes nothing. `None` discards the upload.
-            check_content(&first, &send_content(content, None, query).await?)?;
+            let digest = send_content(content, None, query).await?;
+            check_content(&first, digest.as_deref())?;
             note_replayed_change(&self.host, &self.sandbox, &first).await?;
             return Ok(Changed::new(
                 self.describe_written(&query.path).await?,
@@ -208,7 +208,13 @@ impl Files {
         let setup = self.set_up_tool(metadata.map(|json| format!("--metadata={json}")));
         let job = FileJob::start(&self.sandbox, &arguments, setup.await?).await?;
         let copy = job.copy.clone();
-        let sent = send_content(content, Some(job.control()), query);
+        // Finding the pipe costs more than a small file saves.
+        let pipe = match alone {
+            None => job.open_pipe(self.service.as_deref()).await,
+            Some(_) => None,
+        };
+        let control = job.control();
+        let sent = send_content(content, Some(ToolInput { control, pipe }), query);
         // The inner `Ok` delays a failure of the tool until the upload ends: clients read no answer
         // before that.
         let (digest, written) = tokio::try_join!(sent, async { Ok(read_document(job).await) })?;
@@ -221,10 +227,10 @@ impl Files {
         self.sandbox.running_as(&copy, state)?;
         // The same request may have come twice.
         if let Some(first) = self.find_committed(&turn).await? {
-            check_content(&first, &digest)?;
+            check_content(&first, digest.as_deref())?;
             return Ok(Changed::new(written, false));
         }
-        turn.content = Some(digest).filter(|_| !query.key.is_empty());
+        turn.content = digest;
         self.sandbox
             .turns(&self.host)
             .end_turn(state, turn, Some(boundary))
@@ -390,9 +396,9 @@ impl Files {
 }
 
 /// Refuses a repeated write with other content. The turns of releases before 0.6 have no digest.
-fn check_content(first: &TurnRecord, digest: &str) -> Result<()> {
+fn check_content(first: &TurnRecord, digest: Option<&str>) -> Result<()> {
     let mut notes = first.evidence.iter_notes();
-    if notes.any(|note| matches!(note, TurnNote::Content(own) if own != digest)) {
+    if notes.any(|note| matches!(note, TurnNote::Content(own) if Some(own.as_str()) != digest)) {
         return Err(HostError::conflict(format!(
             "key {} belongs to turn {}, which wrote other content or another mode; choose another \
              key",
@@ -400,36 +406,6 @@ fn check_content(first: &TurnRecord, digest: &str) -> Result<()> {
         )));
     }
     Ok(())
-}
-
-/// Reads a body to its end, and passes it to the tool until the tool stops accepting input. Returns
-/// the digest of the content and the mode.
-async fn send_content(
-    content: Body,
-    mut tool: Option<JobControl>,
-    query: &FileQuery,
-) -> Result<String> {
-    let mut hasher = blake3::Hasher::new();
-    hasher.update(&query.mode.map_or(u64::MAX, u64::from).to_le_bytes());
-    let mut pieces = content.into_data_stream();
-    while let Some(piece) = pieces.next().await {
-        let piece = piece.map_err(describe_broken_upload)?;
-        hasher.update(&piece);
-        if let Some(input) = &tool
-            && input.stdin(&piece).await.is_err()
-        {
-            tool = None;
-        }
-    }
-    if let Some(input) = tool {
-        // If this fails, the tool's output tells why.
-        let _ = input.close_stdin().await;
-    }
-    Ok(hasher.finalize().to_hex()[..DIGEST_DIGITS].to_owned())
-}
-
-fn describe_broken_upload(e: axum::Error) -> HostError {
-    HostError::invalid(format!("the upload was cut off: {e}"))
 }
 
 async fn read_document<T: DeserializeOwned>(mut job: FileJob) -> FileResult<T> {

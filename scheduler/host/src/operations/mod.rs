@@ -51,6 +51,7 @@ pub(crate) mod sleep;
 pub(crate) mod teams;
 pub(crate) mod transactions;
 pub(crate) mod turn_output;
+mod uploads;
 pub(crate) mod uses;
 mod verification;
 pub(crate) mod volume_files;

@@ -13,13 +13,14 @@ use tidepool_proto::api::files::{FILE_TOOL, FileError};
 use tidepool_proto::texts::read_init_refusal;
 use tidepool_proto::{ErrorKind, ErrorReason};
 use tidepool_runtime::{
-    ExitStatus, InitClient, Job, JobControl, JobEvent, JobRequest, SignalScope,
+    ExitStatus, InitClient, InputPipe, Job, JobControl, JobEvent, JobRequest, SignalScope,
 };
 
 use crate::error::HostError;
 use crate::key::{FILE_JOB_PREFIX, generate_key};
 use crate::sandbox::Sandbox;
 use crate::sandbox::copy::SandboxCopy;
+use crate::sandbox::members::find_member;
 
 /// The most bytes of the reason for a failure.
 const MAX_REASON: usize = 8192;
@@ -121,6 +122,12 @@ impl FileJob {
 
     pub(crate) fn control(&self) -> JobControl {
         self.job.control.clone()
+    }
+
+    /// Opens the tool's input directly, if its instance allows that.
+    pub(crate) async fn open_pipe(&self, service: Option<&str>) -> Option<InputPipe> {
+        let member = find_member(&*self.copy.instance, service);
+        member.inside.open_input(self.job.pid).await
     }
 
     /// Returns the next piece of output, or nothing once the tool has succeeded.

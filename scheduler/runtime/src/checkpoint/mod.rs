@@ -16,6 +16,7 @@ pub(crate) use criu::rpc::{Criu, WORKER_LOG};
 pub(crate) use criu::target::CriuTarget;
 pub(crate) use criu::waiting_workers::WaitingWorkers;
 pub(crate) use dump::{dump_processes, undo_interrupted_dump};
+pub use images::size::ImageEstimate;
 pub(crate) use images::size::estimate_images;
 pub(crate) use memory::kernel::{AddressSpace, TRACKER_FLAGS, Tracker};
 pub use memory::lazy::{Delivery, LazyPlan, StoredImages};

@@ -32,6 +32,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tidepool_basics::keyed_locks::KeyedLocks;
 use tidepool_init::auth::Key;
 
 /// Time that init has to listen after a start.
@@ -88,6 +89,8 @@ pub struct Containers {
     pub(super) criu: Criu,
     pub(super) waiting_workers: WaitingWorkers,
     pub(super) memory: TrackedMemory,
+    /// By container: a dump and the writes into the inputs of its jobs take turns.
+    pub(super) input_turns: Arc<KeyedLocks>,
     pub(super) device_rules: Arc<DeviceRules>,
     pub(super) call_filters: Arc<CallFilters>,
     capabilities: Capabilities,
@@ -112,6 +115,7 @@ impl Containers {
             criu: Criu::new(config),
             waiting_workers: WaitingWorkers::default(),
             memory: TrackedMemory::default(),
+            input_turns: Arc::default(),
             device_rules: Arc::default(),
             call_filters: Arc::default(),
             runc: Runc::open(config)?,

@@ -3,7 +3,7 @@
 use tidepool_basics::tasks;
 
 use super::containers::Containers;
-use crate::checkpoint::{self, DumpedPages, Reuse};
+use crate::checkpoint::{self, DumpedPages, ImageEstimate, Reuse};
 use crate::config::SandboxName;
 use crate::error::{Context, Result, SandboxError, blocking};
 use crate::inits;
@@ -13,11 +13,14 @@ use crate::shortcuts::Shortcut;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tokio::time::timeout;
 
 /// Room for init among process images, also for another version's.
 const INIT_BYTES: u64 = 2 * crate::INIT_BINARY.len() as u64;
 /// How long a CRIU worker waits for the next dump of its sandbox.
 const WORKER_WAIT_TIME: Duration = Duration::from_secs(60);
+/// How long a dump waits for a write into the input of a job.
+const INPUT_WAIT_TIME: Duration = Duration::from_secs(10);
 
 /// Process images that lack only what can be added after the thaw.
 #[derive(Debug)]
@@ -67,6 +70,8 @@ impl Containers {
         fs::create_dir_all(images).context(|| format!("cannot create {}", images.display()))?;
         let init = Stage(&record.stage).init();
         let init = File::open(&init).context(|| format!("cannot open {}", init.display()))?;
+        // A write may hang with the disk of its reader. CRIU then fails at its own time limit.
+        let _inputs = timeout(INPUT_WAIT_TIME, self.input_turns.lock(name.as_str())).await;
         // Processes and their files must not change between the first look at them and the dump.
         if !was_frozen {
             self.set_frozen(name, true).await?;
@@ -132,11 +137,19 @@ impl Containers {
     }
 
     /// Estimates the size of the images that a checkpoint would write now. Tends to be high.
-    pub async fn estimate_images(&self, name: &SandboxName) -> Result<u64> {
+    ///
+    /// Only `counts_held` makes it read all descriptors and mappings, which takes most of its time.
+    pub async fn estimate_images(
+        &self,
+        name: &SandboxName,
+        counts_held: bool,
+    ) -> Result<ImageEstimate> {
         let (this, name) = (self.clone(), name.clone());
         blocking(move || {
-            let cgroup = this.resources.load_running(&name)?.cgroup;
-            Ok(checkpoint::estimate_images(&this.resources.cgroups, &cgroup)? + INIT_BYTES)
+            let (cgroups, record) = (&this.resources.cgroups, this.resources.load_running(&name)?);
+            let mut estimate = checkpoint::estimate_images(cgroups, &record.cgroup, counts_held)?;
+            estimate.bytes += INIT_BYTES;
+            Ok(estimate)
         })
         .await
     }

@@ -1,8 +1,8 @@
 //! Sandboxes as containers: [`containers::Containers`] runs them with runc and CRIU.
 //!
-//! `containers`, `builds`, `spares`, `dumps`, `restores` and `interrupted` have its methods.
-//! `groups` has the work on several containers. The other files prepare the OCI configuration and
-//! run the OCI runtime.
+//! `containers`, `builds`, `spares`, `dumps`, `restores`, `input_pipe` and `interrupted` have its
+//! methods. `groups` has the work on several containers. The other files prepare the OCI
+//! configuration and run the OCI runtime.
 
 pub(crate) mod builds;
 mod call_filters;
@@ -13,6 +13,7 @@ pub(crate) mod descriptor_limit;
 mod device_rules;
 pub(crate) mod dumps;
 pub(crate) mod groups;
+pub(crate) mod input_pipe;
 mod interrupted;
 mod oci_config;
 mod restore_limits;

@@ -68,6 +68,10 @@ impl Cgroups {
             .collect()
     }
 
+    pub(crate) fn exists(&self, cgroup: &str) -> bool {
+        self.mounts.iter().any(|mount| mount.join(cgroup).is_dir())
+    }
+
     fn freezer(&self, cgroup: &str) -> Result<Freezer> {
         if let Some(mount) = &self.freezer_v1 {
             return Ok(Freezer::V1(mount.join(cgroup)));

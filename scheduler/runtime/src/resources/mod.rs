@@ -175,7 +175,7 @@ impl Resources {
     /// Loads the record of a sandbox that has a cgroup.
     pub(crate) fn load_running(&self, name: &SandboxName) -> Result<Record> {
         let record = self.records.get(name)?;
-        if self.cgroups.find_dirs(&record.cgroup).is_empty() {
+        if !self.cgroups.exists(&record.cgroup) {
             return Err(SandboxError::NotRunning(name.to_string()));
         }
         Ok(record)

@@ -53,6 +53,8 @@ impl Client {
 
     /// Stores bodies. They are durable and pinned for the session when this returns. The store does
     /// not write a body again that it already has.
+    ///
+    /// A node in this process trusts the bodies. So check those that come from a disk or a network.
     pub async fn put(
         &self,
         session: SessionId,

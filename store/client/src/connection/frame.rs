@@ -1,8 +1,10 @@
 //! Frames on a QUIC stream: a length, then that many bytes. Used by clients and nodes.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use quinn::{ReadError, ReadExactError, RecvStream};
 use tidepool_proto::wire::{self, WireError};
+
+use super::buffers;
 
 /// The number of bytes of a message that are read before memory is reserved for it.
 pub const HEAD: usize = 64 << 10;
@@ -55,12 +57,12 @@ pub async fn read_reserved_body<R>(
     len: usize,
     reserve: impl Future<Output = R>,
 ) -> Result<(Bytes, R), FrameError> {
-    let mut buf = BytesMut::with_capacity(len.min(HEAD));
+    let mut buf = Vec::with_capacity(len.min(HEAD));
     read_up_to(stream, len.min(HEAD), &mut buf, || {}).await?;
     let reserved = reserve.await;
-    buf.reserve(len - buf.len());
+    buf.reserve_exact(len - buf.len());
     read_up_to(stream, len, &mut buf, || {}).await?;
-    Ok((buf.freeze(), reserved))
+    Ok((buf.into(), reserved))
 }
 
 /// The buffer is allocated at full size, so nothing is copied twice. Pages that no byte arrives for
@@ -70,16 +72,16 @@ async fn read_parts(
     len: usize,
     on_part: impl FnMut(),
 ) -> Result<Bytes, FrameError> {
-    let mut buf = BytesMut::with_capacity(len.min(wire::MAX_FRAME));
+    let mut buf = buffers::take(len.min(wire::MAX_FRAME));
     read_up_to(stream, len, &mut buf, on_part).await?;
-    Ok(buf.freeze())
+    Ok(buffers::share(buf))
 }
 
 /// Fills a buffer until it has `len` bytes.
 async fn read_up_to(
     stream: &mut RecvStream,
     len: usize,
-    buf: &mut BytesMut,
+    buf: &mut Vec<u8>,
     mut on_part: impl FnMut(),
 ) -> Result<(), FrameError> {
     while buf.len() < len {

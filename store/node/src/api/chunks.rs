@@ -123,7 +123,15 @@ async fn pin_in_shards(
 
 pub(super) async fn put_chunks(context: &Arc<NodeContext>, mut r: request::Put) -> OperationResult {
     let bodies = split_bodies(&r.lens, std::mem::take(&mut r.bodies))?;
-    put_bodies(context, r, bodies).await
+    put_bodies(context, r, bodies, Origin::Network).await
+}
+
+/// The place where bodies were encoded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Network,
+    /// They have crossed nothing that their checksums guard.
+    OwnProcess,
 }
 
 /// Stores chunks: bodies first, then the log entries that name them.
@@ -131,6 +139,7 @@ pub(crate) async fn put_bodies(
     context: &Arc<NodeContext>,
     r: request::Put,
     bodies: Vec<Bytes>,
+    origin: Origin,
 ) -> OperationResult {
     check_session(&r.session)?;
     let names = split_names(&r.names)?;
@@ -150,10 +159,10 @@ pub(crate) async fn put_bodies(
     // No body of these names may be deleted while this upload waits for its log entries.
     let _held = context.holds.hold(bodies.keys().copied());
     let (bodies, new) = if bytes <= MAX_INLINE_CHECK {
-        find_new_bodies(context, bodies)?
+        find_new_bodies(context, bodies, origin)?
     } else {
         context
-            .run_blocking(move |context| find_new_bodies(context, bodies))
+            .run_blocking(move |context| find_new_bodies(context, bodies, origin))
             .await?
     };
     let upload = Upload {
@@ -281,15 +290,18 @@ fn push_to_followers(context: &NodeContext, bodies: &[(ChunkName, Bytes)]) {
     }
 }
 
-/// Verifies the checksums of bodies. Returns all bodies, and the ones to store: their chunk has no
-/// row yet, or this node's copy is damaged.
+/// Verifies the checksums of bodies from the network. Returns all bodies, and the ones to store:
+/// their chunk has no row yet, or this node's copy is damaged.
 fn find_new_bodies(
     context: &NodeContext,
     bodies: BTreeMap<ChunkName, Bytes>,
+    origin: Origin,
 ) -> Result<(BTreeMap<ChunkName, Bytes>, NamedBodies), RequestError> {
     let mut new = Vec::new();
     for (name, body) in &bodies {
-        if let Err(e) = check(body) {
+        if origin == Origin::Network
+            && let Err(e) = check(body)
+        {
             return Err(RequestError::invalid(format!(
                 "the body of chunk {name} arrived damaged: {e}"
             )));

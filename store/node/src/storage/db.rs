@@ -117,6 +117,9 @@ fn table_options(cache: &Cache) -> Options {
     // After each new range deletion, RocksDB sorts all unflushed ones again.
     let limited = Options::default().get_options_from_string("memtable_max_range_deletions=1000");
     let mut options = limited.expect("RocksDB has this option");
+    // Each new chunk is looked up in vain, which a filter answers without a search.
+    options.set_memtable_prefix_bloom_ratio(0.02);
+    options.set_memtable_whole_key_filtering(true);
     options.set_block_based_table_factory(&block);
     options.set_compression_type(DBCompressionType::None);
     options.set_write_buffer_size(32 << 20);

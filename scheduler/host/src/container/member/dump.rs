@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tidepool_basics::tasks;
@@ -23,6 +24,8 @@ use crate::store::transfer::Upload;
 const SETTLE_TIME: Duration = Duration::from_millis(100);
 /// The most tries to chunk process images. A try fails if the store lacks packs that they share.
 const CUT_AGAIN: usize = 3;
+/// So many bytes of deleted files and of queues fit into the slack of each reservation.
+const LITTLE_BYTES: u64 = 1 << 20;
 
 /// CRIU's images of all processes.
 pub(crate) struct ProcessDump {
@@ -41,12 +44,14 @@ impl ObservedMember {
     /// Returns the bytes to reserve for a dump.
     pub(crate) async fn prepare_dump(&self) -> Result<u64> {
         let runtime = &self.host.runtime;
-        let (bytes, ()) = tokio::join!(
-            runtime.estimate_images(&self.name),
+        // The estimate in the freeze counts all, and enlarges the reservation if it has to.
+        let counts_held = !self.held_little.load(Ordering::Relaxed);
+        let (estimate, ()) = tokio::join!(
+            runtime.estimate_images(&self.name, counts_held),
             runtime.prepare_dump(&self.name)
         );
         // The memory can still grow until the freeze.
-        Ok(bytes.map(|bytes| bytes + bytes / 8)?)
+        Ok(estimate.map(|own| own.bytes + own.bytes / 8)?)
     }
 
     /// `last` is its dump in the last checkpoint. The inner error is that of the dump itself.
@@ -68,7 +73,10 @@ impl ObservedMember {
             runtime.forget_written_pages(&self.name);
         }
         let reuse = self.pages.lock().choose_reuse();
-        let mut bytes = runtime.estimate_images(&self.name).await?;
+        let estimate = runtime.estimate_images(&self.name, true).await?;
+        let held_little = estimate.held_bytes < LITTLE_BYTES;
+        self.held_little.store(held_little, Ordering::Relaxed);
+        let mut bytes = estimate.bytes;
         if reuse == Reuse::Nothing {
             bytes += memory.page_servers.estimate_owed_bytes(&self.name);
         }

@@ -7,6 +7,7 @@ pub(crate) mod requests;
 pub(crate) mod start;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -44,6 +45,8 @@ pub(crate) struct ObservedMember {
     /// The dump of the last checkpoint if turns may keep it, or why it cannot be watched.
     pub(crate) watched_dump: Option<Result<WatchedDump, String>>,
     pages: Arc<Mutex<SandboxPages>>,
+    /// At the last dump, its deleted files and the queues of its sockets were small.
+    held_little: AtomicBool,
 }
 
 /// A dump whose processes are watched for touches. `untouched.rs` works with it.

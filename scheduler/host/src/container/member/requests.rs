@@ -7,14 +7,16 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use tidepool_basics::tasks;
-use tidepool_runtime::{Process, Resources, SandboxName, SandboxSpec, read_age};
+use tidepool_runtime::{
+    Containers, InputPipe, Process, Resources, SandboxName, SandboxSpec, read_age,
+};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::backend::instance::{Interior, ProcessInfo};
 use crate::error::Result;
 
 pub(crate) struct Container {
-    pub(crate) resources: Resources,
+    pub(crate) runtime: Containers,
     pub(crate) name: SandboxName,
     pub(crate) init_pid: u32,
     /// The mount point of its root on the host.
@@ -28,11 +30,11 @@ pub(crate) struct Container {
 #[async_trait]
 impl Interior for Container {
     async fn connect(&self, port: u16) -> Result<TcpStream> {
-        Ok(self.resources.connect_inside(&self.name, port).await?)
+        Ok(self.resources().connect_inside(&self.name, port).await?)
     }
 
     async fn listen(&self, port: u16) -> Result<TcpListener> {
-        Ok(self.resources.listen_inside(&self.name, port).await?)
+        Ok(self.resources().listen_inside(&self.name, port).await?)
     }
 
     async fn has_file(&self, path: &str) -> bool {
@@ -43,7 +45,7 @@ impl Interior for Container {
     }
 
     async fn list_processes(&self) -> Result<Vec<ProcessInfo>> {
-        let processes = self.resources.processes(&self.name).await?;
+        let processes = self.resources().processes(&self.name).await?;
         let describe = |process: Process| {
             Some(ProcessInfo {
                 pid: process.inside_pid.unsigned_abs(),
@@ -54,12 +56,20 @@ impl Interior for Container {
         let describe_all = move || processes.into_iter().filter_map(describe).collect();
         Ok(tasks::spawn_blocking(describe_all).await?)
     }
+
+    async fn open_input(&self, pid: u32) -> Option<InputPipe> {
+        (self.runtime.open_input(&self.name, self.init_pid, pid)).await
+    }
 }
 
 impl Container {
+    fn resources(&self) -> &Resources {
+        self.runtime.resources()
+    }
+
     pub(crate) async fn change_limits(&self, spec: &SandboxSpec) -> Result<()> {
-        self.resources.change_limits(&self.name, spec).await?;
-        *self.due_memory_limit.lock() = self.resources.read_due_memory_limit(&self.name);
+        self.resources().change_limits(&self.name, spec).await?;
+        *self.due_memory_limit.lock() = self.resources().read_due_memory_limit(&self.name);
         self.retry_memory_limit().await;
         Ok(())
     }
@@ -69,7 +79,7 @@ impl Container {
             return;
         };
         let sandbox = &self.name;
-        match self.resources.lower_memory_limit(sandbox, limit).await {
+        match self.resources().lower_memory_limit(sandbox, limit).await {
             Ok(true) => *self.due_memory_limit.lock() = None,
             Ok(false) => {}
             Err(error) => tracing::warn!(%sandbox, %error, "cannot lower a memory limit"),

@@ -131,6 +131,7 @@ impl MemberStarter<'_> {
             mark: Default::default(),
             watched_dump: None,
             pages: Arc::default(),
+            held_little: false.into(),
         })
     }
 

@@ -15,26 +15,39 @@ const PROCESS_BYTES: u64 = 128 << 10;
 /// Room for the images that exist once per sandbox.
 const SANDBOX_BYTES: u64 = 8 << 20;
 
+/// The expected size of process images.
+#[derive(Debug, Clone, Copy)]
+pub struct ImageEstimate {
+    pub bytes: u64,
+    /// The part of `bytes` for deleted files that are open, and for the queues of sockets.
+    pub held_bytes: u64,
+}
+
 /// Estimates the size of the images of all processes in a cgroup.
-pub(crate) fn estimate_images(cgroups: &Cgroups, cgroup: &str) -> Result<u64> {
+pub(crate) fn estimate_images(
+    cgroups: &Cgroups,
+    cgroup: &str,
+    counts_held: bool,
+) -> Result<ImageEstimate> {
     let pids = cgroups.list_processes(cgroup)?;
     let threads: Vec<i32> = pids.iter().map(|pid| find_living_thread(*pid)).collect();
     let own: u64 = threads.iter().map(|pid| read_own_memory(*pid)).sum();
     let shared = cgroups.read_shared_memory(cgroup).unwrap_or_default();
+    let held_bytes = match counts_held {
+        true => count_held_bytes(&pids, &threads),
+        false => 0,
+    };
+    let descriptions = pids.len() as u64 * PROCESS_BYTES + SANDBOX_BYTES;
+    let bytes = own + shared + held_bytes + descriptions;
+    Ok(ImageEstimate { bytes, held_bytes })
+}
+
+fn count_held_bytes(pids: &[i32], threads: &[i32]) -> u64 {
     // CRIU copies deleted files that are still open, each once.
-    let deleted: BTreeMap<_, _> = threads
-        .iter()
-        .flat_map(|pid| find_deleted_files(*pid))
-        .collect();
-    let files = shared + deleted.values().sum::<u64>();
+    let deleted = BTreeMap::from_iter(threads.iter().flat_map(|pid| find_deleted_files(*pid)));
     // The sandbox may run, and close a socket meanwhile.
-    let queued = FrozenSandbox::read(&pids).and_then(|sandbox| count_queued_bytes(&sandbox));
-    Ok(
-        own + files
-            + queued.unwrap_or_default()
-            + pids.len() as u64 * PROCESS_BYTES
-            + SANDBOX_BYTES,
-    )
+    let queued = FrozenSandbox::read(pids).and_then(|sandbox| count_queued_bytes(&sandbox));
+    deleted.values().sum::<u64>() + queued.unwrap_or_default()
 }
 
 /// Reads how much memory of a process belongs to no file.

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::fs::FallocateFlags;
+use tidepool_store_client::buffers;
 
 use super::format::segment_header;
 
@@ -188,15 +189,19 @@ pub(super) fn write_all_at(
 /// Reads `len` bytes at `offset`, or returns `None` if the file is too short.
 pub(super) fn read_at(file: &File, offset: u64, len: usize) -> io::Result<Option<Vec<u8>>> {
     // The buffer is not zeroed first: that would cost as much as reading.
-    let mut out = Vec::with_capacity(len);
+    let mut out = buffers::take(len);
     while out.len() < len {
-        let at = offset + out.len() as u64;
-        match rustix::io::pread(file, rustix::buffer::spare_capacity(&mut out), at) {
-            Ok(0) => return Ok(None),
-            Ok(_) | Err(rustix::io::Errno::INTR) => {}
+        let (filled, at) = (out.len(), offset + out.len() as u64);
+        match rustix::io::pread(file, &mut out.spare_capacity_mut()[..len - filled], at) {
+            Ok(([], _)) => return Ok(None),
+            Ok((read, _)) => {
+                let count = read.len();
+                // SAFETY: `pread` has initialised so many bytes after the filled ones.
+                unsafe { out.set_len(filled + count) };
+            }
+            Err(rustix::io::Errno::INTR) => {}
             Err(e) => return Err(e.into()),
         }
     }
-    out.truncate(len);
     Ok(Some(out))
 }

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use bytes::Bytes;
 use tidepool_proto::ChunkName;
 use tidepool_proto::body::MAX_BODY_LEN;
+use tidepool_store_client::buffers;
 
 use super::SegmentOptions;
 use super::direct::{DirectWriter, bypasses_cache};
@@ -332,7 +333,7 @@ impl SegmentLog {
         let file = self.files.get(segment).map_err(|e| e.to_string())?;
         let record = files::read_at(&file, u64::from(offset), RECORD_HEADER + len as usize)
             .map_err(|e| e.to_string())?;
-        let record = Bytes::from(record.ok_or("the segment is too short")?);
+        let record = buffers::share(record.ok_or("the segment is too short")?);
         let body = record.slice(RECORD_HEADER..);
         match RecordHeader::decode(&record[..RECORD_HEADER]) {
             Some(header) if header.name == *name && header.len == len => {

@@ -158,6 +158,7 @@ def test_follower_ends_the_turn_of_a_command_with_secrets_for_its_first_request(
         fork.files.write("/go", "", key="go")
         assert fork.follow("job").code == 0
         assert fork.exec(script, key="job", env={"A": "b"}).replayed
+    host.cli("secret rm FOLLOWED")
 
 
 def test_no_periodic_checkpoint_saves_a_client_with_the_head_of_its_answer(host, create, model):

@@ -40,6 +40,11 @@ pub fn run_client(command: &mut Command) -> ExitStatus {
     FaultyCluster::start().run_client(command)
 }
 
+/// Like [`run_client`], with hosts that mask for lost time, as those of users do.
+pub fn run_timed_client(command: &mut Command) -> ExitStatus {
+    FaultyCluster::with_options(&["--mask-lost-time=5s"]).run_client(command)
+}
+
 /// Like [`run_client`], with a cluster that starts sooner: it has the lean root and no E2B API.
 pub fn run_lean_client(command: &mut Command) -> ExitStatus {
     FaultyCluster::around(Fleet::new(HOSTS)).run_client(command)
@@ -129,8 +134,13 @@ impl Lendable for FaultyCluster {
 impl FaultyCluster {
     /// Starts the hosts with the E2B API, and with a whole Debian as image `small`.
     pub fn start() -> Self {
+        Self::with_options(&[])
+    }
+
+    fn with_options(further: &[&str]) -> Self {
         let addr = format!("0.0.0.0:{E2B_PORT}");
-        let options = |_| Vec::from(["--e2b", &addr, "--e2b-key", E2B_KEY].map(Into::into));
+        let all = [&["--e2b", &addr, "--e2b-key", E2B_KEY], further].concat();
+        let options = |_| Vec::from_iter(all.iter().map(Into::into));
         let fleet = Fleet::start_empty(HOSTS, None, options, |_| {});
         // The suites of others expect more than the lean root has.
         let root = crate::build_rootfs("small").display().to_string();

@@ -15,7 +15,7 @@ use tidepool_testing::has_happened_within;
 
 use crate::api::{Api, calls};
 use crate::cleanup::try_quick_cleanup;
-use crate::kernel::list_absent_shortcuts;
+use crate::kernel::{WITHOUT_SHORTCUT, list_absent_shortcuts};
 use crate::network::spawn_in;
 use crate::output::{CommandOutput, describe_exec, exit_code_of, id_of};
 use crate::prepared::PreparedStates;
@@ -321,6 +321,7 @@ impl TestHost {
         command.args(&self.options).envs(self.env.clone());
         // A test's own option would replace the run's variable.
         if self.daemon_release.is_none() {
+            command.env_remove(WITHOUT_SHORTCUT);
             for name in list_absent_shortcuts() {
                 command.args(["--without-shortcut", &name]);
             }

@@ -2,8 +2,12 @@
 //! rules.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::TestHost;
+
+/// The variable with which a run of the tests imitates an older kernel.
+pub(crate) const WITHOUT_SHORTCUT: &str = "TIDEPOOL_WITHOUT_SHORTCUT";
 
 /// Returns whether the running kernel has this version or a later one.
 pub fn is_linux_at_least(major: u32, minor: u32) -> bool {
@@ -37,9 +41,20 @@ fn allows_ext4_probes() -> bool {
     is_linux_at_least(6, 2) && Path::new("/sys/fs/ext4").exists()
 }
 
+static KEEPS_ALL_SHORTCUTS: AtomicBool = AtomicBool::new(false);
+
+/// Gives the daemons of this test's process all shortcuts of the kernel, in every run. Call it
+/// first in a test of a shortcut that an older kernel lacks.
+pub fn keep_all_shortcuts() {
+    KEEPS_ALL_SHORTCUTS.store(true, Ordering::Relaxed);
+}
+
 /// Lists the shortcuts that no daemon of this run has, as on an older kernel.
 pub(crate) fn list_absent_shortcuts() -> Vec<String> {
-    let names = std::env::var("TIDEPOOL_WITHOUT_SHORTCUT").unwrap_or_default();
+    if KEEPS_ALL_SHORTCUTS.load(Ordering::Relaxed) {
+        return Vec::new();
+    }
+    let names = std::env::var(WITHOUT_SHORTCUT).unwrap_or_default();
     names.split_terminator(',').map(String::from).collect()
 }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock, statfs};
 
+use crate::kernel::list_absent_shortcuts;
 use crate::{TestHost, program, rootfs, run_command};
 
 /// In an older state, upkeep could be due that a new one is spared.
@@ -53,7 +54,9 @@ impl PreparedStates {
             return None;
         }
         let daemon = program("tidepool-host");
-        let dir = daemon.with_file_name("prepared-states").join(name);
+        // The shortcuts decide the form of the image in a state.
+        let name = [vec![name.to_owned()], list_absent_shortcuts()].concat();
+        let dir = (daemon.with_file_name("prepared-states")).join(name.join("-"));
         fs::create_dir_all(&dir).expect("a directory beside the programs");
         let lock = File::create(dir.with_extension("lock")).expect("a lock file");
         flock(&lock, FlockOperation::LockExclusive).expect("the lock");

@@ -12,6 +12,7 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 use tidepool_cluster_tests::clients::{
     ChildGuard, issue_loopback_certificate, pass_on_shared_cluster, run_lean_client,
+    run_timed_client,
 };
 use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, SharedHost, TestHost, run_command, wait_until};
@@ -136,6 +137,7 @@ fn run_python_tests(patterns: &[&str]) {
 const OF_BUILDS: &[&str] = &["build*", "compose_*", "groups"];
 const OF_ADAPTERS: &[&str] = &["*agent*", "compose", "harbor", "inspect*"];
 const OF_FAILOVERS: &[&str] = &["failover"];
+const OF_MEANS: &[&str] = &["means_under_faults"];
 
 #[test]
 fn python_client_builds_images_and_runs_groups() {
@@ -153,8 +155,16 @@ fn python_client_outlasts_its_hosts() {
 }
 
 #[test]
+fn python_harnesses_keep_their_means_under_faults() {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/python/test");
+    run_command(script, &["--prepare"]);
+    let file = format!("tests/test_{}.py", OF_MEANS[0]);
+    assert!(run_timed_client(Command::new(script).arg(file)).success());
+}
+
+#[test]
 fn python_client_passes_all_other_tests() {
-    let others = [OF_BUILDS, OF_ADAPTERS, OF_FAILOVERS].concat();
+    let others = [OF_BUILDS, OF_ADAPTERS, OF_FAILOVERS, OF_MEANS].concat();
     let ignore = |name| format!("--ignore-glob=tests/test_{name}.py");
     let options = Vec::from_iter(others.into_iter().map(ignore));
     run_suite(

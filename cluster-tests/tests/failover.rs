@@ -122,7 +122,8 @@ fn sandbox_answers_on_another_host_after_its_own_died() {
 
 #[test]
 fn move_sends_what_processes_wrote_before_its_pause() {
-    let fleet = Fleet::new(2);
+    // Otherwise the end of the writer's work would get a checkpoint before the move.
+    let fleet = Fleet::with_options(2, |_| vec!["--checkpoint-idle-after=0s".into()]);
     let host = fleet.host(0);
     let id = id_of(&host.create("a"));
     // The writer takes long enough to make the last checkpoint too old for the move.

@@ -3,6 +3,7 @@
 
 use std::fs;
 
+use tidepool_cluster_tests::kernel::keep_all_shortcuts;
 use tidepool_cluster_tests::output::stdout_of;
 use tidepool_cluster_tests::{Fleet, TestHost, rootfs, wait_until};
 
@@ -27,6 +28,7 @@ fn list_contents(host: &TestHost) -> Vec<Vec<u8>> {
 
 #[test]
 fn next_host_fetches_the_files_that_were_read_and_knows_the_keys_that_were_used() {
+    keep_all_shortcuts();
     let fleet = Fleet::with_options(2, |_| vec!["--image-fetch=used".into()]);
     let (first, second) = (fleet.host(0), fleet.host(1));
     let append = |host: &TestHost, key: &str| {

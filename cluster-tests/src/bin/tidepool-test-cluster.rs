@@ -3,7 +3,7 @@
 use std::process::{Command, ExitCode};
 use std::sync::atomic::AtomicBool;
 
-use tidepool_cluster_tests::clients::run_client;
+use tidepool_cluster_tests::clients::run_timed_client;
 use tidepool_cluster_tests::signals::stop_on_signals;
 
 fn main() -> ExitCode {
@@ -20,6 +20,6 @@ fn main() -> ExitCode {
     // Ctrl-C ends the client. This process stays to clean up.
     static IGNORED: AtomicBool = AtomicBool::new(false);
     stop_on_signals(&IGNORED).expect("signals can be handled");
-    let status = run_client(Command::new(program).args(arguments));
+    let status = run_timed_client(Command::new(program).args(arguments));
     ExitCode::from(status.code().unwrap_or(1) as u8)
 }

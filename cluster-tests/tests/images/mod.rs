@@ -13,7 +13,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
-use tidepool_cluster_tests::kernel::check_shortcut;
+use tidepool_cluster_tests::kernel::{check_shortcut, keep_all_shortcuts};
 use tidepool_cluster_tests::output::{EXIT_NOT_FOUND, id_of, stdout_of};
 use tidepool_cluster_tests::{TestHost, rootfs, run_command, wait_until};
 
@@ -130,6 +130,7 @@ fn find_hook(image: &Path) -> OsString {
 /// Leaves a sandbox with two readers that are about to open a missing content, and no daemon.
 /// Returns also the sandbox's id and its image's directory.
 fn start_readers_without_content() -> (TestHost, String, PathBuf) {
+    keep_all_shortcuts();
     let mut host = TestHost::new();
     let image = list_dir(&host, "fs/images").remove(0);
     let contents = image.join("contents").display().to_string();
@@ -178,6 +179,7 @@ fn open_of_a_missing_content_waits_for_the_next_daemon_or_a_kill() {
 
 #[test]
 fn unused_image_is_evicted_and_shared_contents_stay() {
+    keep_all_shortcuts();
     let mut host = TestHost::new();
     host.create("a");
     let other = tempfile::tempdir().unwrap();
@@ -215,6 +217,7 @@ fn unused_image_is_evicted_and_shared_contents_stay() {
 
 #[test]
 fn host_that_fetches_only_used_files_lacks_the_others_also_after_a_restart() {
+    keep_all_shortcuts();
     let mut host = TestHost::new();
     host.stop();
     for dir in ["fs/images", "fs/contents"] {

@@ -32,8 +32,10 @@ fn unused_images_make_room_in_their_own_file_system_which_grows_with_its_setting
     host.start();
     host.import_small();
     host.create("a");
-    let status = host.cli(["status"]).stdout;
-    assert!(!status.contains("ext4"), "{status}");
+    // A warning would ask for ext4. A probe set has that name too.
+    let mut status = host.cli(["status"]).json();
+    status["probe_set"].take();
+    assert!(!status.to_string().contains("ext4"), "{status}");
 
     // With this ballast, the volume has room for only two further images.
     let volume = host.state().join("fs");

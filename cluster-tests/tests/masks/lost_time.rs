@@ -51,7 +51,7 @@ fn failover_that_waits_for_room_masks_only_sandboxes_with_work_or_a_client() {
     });
     host.exec(
         "sleeps",
-        "until grep -qs nanosleep /proc/*/wchan; do :; done",
+        "until grep -qs '(sleep) S' /proc/*/stat; do :; done",
     );
     for name in ["host-0", "host-1"] {
         run(host, &format!("host drain {name}"));

@@ -21,7 +21,7 @@ class ScriptedHost:
     """`answer` gives a status and a body for the last word of a path, or `HANGS`."""
 
     def __init__(self, answer):
-        self.answer, self.asked, self.bodies = answer, Counter(), []
+        self.answer, self.asked, self.bodies, self.heads = answer, Counter(), [], []
 
     async def serve(self, reader, writer):
         with suppress(asyncio.IncompleteReadError, ConnectionError):
@@ -30,13 +30,14 @@ class ScriptedHost:
                 self.bodies.append(await reader.readexactly(int(length)))
             word = head.split()[1].partition("?")[0].rpartition("/")[2]
             self.asked[word] += 1
+            self.heads.append(head)
             if asyncio.iscoroutine(answer := self.answer(word)):
                 answer = await answer
             if answer is HANGS:
                 await reader.read()
             else:
                 status, body = answer
-                writer.write(f"HTTP/1.0 {status} X\r\n\r\n{json.dumps(body)}".encode())
+                writer.write(f"HTTP/1.0 {status} X\r\n\r\n{json.dumps(body)}\n".encode())
         writer.close()
 
 
@@ -128,6 +129,25 @@ async def test_forks_wait_for_room_or_name_its_lack(connect, wait):
             await forking
         assert raised.value.reason == "no_room"
     assert host.asked["f-2"] == (0 if wait else 1), "a failure removes the other forks"
+
+
+async def test_removal_by_labels_tells_of_a_command_that_was_cancelled_without_a_host(connect):
+    def answer(word):
+        if word != "exec":
+            return 200, [SANDBOX] if word == "sandboxes" else SANDBOX
+        if host.asked[word] == 1:
+            return 200, {"type": "started", "pid": 2, "resumed": False, "replayed": False}
+        running.cancel()
+        return HANGS
+
+    host = ScriptedHost(answer)
+    client = await connect(host)
+    running = asyncio.create_task((await client.get("a")).exec("work"))
+    await asyncio.wait([running])
+    await client.remove_sandboxes(labels={"run": "7"})
+    masking, removal = host.heads[-2:]
+    assert masking.startswith("post /v1/sandboxes/a/mask") and b"changes_lost" in host.bodies[-1]
+    assert removal.startswith("delete") and "tidepool-waited" in masking
 
 
 class ListRecord:

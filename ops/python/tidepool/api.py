@@ -19,6 +19,7 @@ import httpx
 from .changes import KEY_HEADER, REPLAYED_HEADER, Change, check_key
 from .endpoints import Endpoint
 from .errors import DeadSandboxError, TidepoolError, UnavailableError, parse_error
+from .holdups import Holdups
 from .hosts import Hosts
 from .orphans import Orphans
 from .owners import KnownOwners
@@ -67,6 +68,7 @@ class Api:
         self.watchdog = Watchdog(self.hosts, retry_for)
         self.orphans = Orphans()
         self.owners = KnownOwners()
+        self.holdups = Holdups()
 
     @property
     def endpoints(self) -> list[Endpoint]:

@@ -22,7 +22,9 @@ from .egress import EgressPolicy, SecretInfo
 from .endpoints import find_endpoints
 from .errors import InvalidError, MaskedError, NotFoundError, TidepoolError
 from .forks import bind_key, make_name
+from .handles import SandboxApi
 from .monitoring import Event, EventPage, Health, build_query, follow_log, parse_health, parse_page
+from .owners import OWNER_HEADER
 from .project_copies import build_group
 from .projects import Paths, Project, find_compose_files, list_paths, read_project
 from .records import ImageInfo, Json, OnExpiry, SandboxInfo, parse_record, parse_sandbox
@@ -460,11 +462,16 @@ class AsyncClient:
             self._renewer.end(info.id)
             # A deletion cannot come twice.
             change = Change(key if keep_checkpoints else None, ())
+            # The event of the removal must have what only this client knows.
+            handle = SandboxApi(self._api, info.id)
+            handle.owner = owners.list_headers(info.id).get(OWNER_HEADER, handle.owner)
+            await handle.tell_lost_command()
             with suppress(NotFoundError):
                 url, query = f"sandboxes/{info.id}", {"forget": not keep_checkpoints}
-                headers = owners.list_headers(info.id)
+                headers = owners.list_headers(info.id) | self._api.holdups.list_headers(info.id)
                 await self._api.call("DELETE", url, params=query, headers=headers, change=change)
             owners.forget(info.id)
+            self._api.holdups.forget(info.id)
         return chosen
 
     async def create_volume(self, name: str, *, key: str | None = None) -> AsyncVolume:

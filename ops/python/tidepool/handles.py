@@ -14,7 +14,6 @@ import httpx
 from .api import Api
 from .changes import REPLAYED_HEADER, Change
 from .errors import ConflictError, MaskedError, TidepoolError
-from .holdups import Holdup
 from .incidents import (
     LOST_COMMAND,
     REPLAY_AFTER_CHANGE,
@@ -38,13 +37,12 @@ class SandboxApi(Api):
         self.hosts, self.watchdog, self.orphans = base.hosts, base.watchdog, base.orphans
         self.retry_for, self.raises_on_mask = base.retry_for, base.raises_on_mask
         self.has_answered = True
-        self.owners = base.owners
+        self.owners, self.holdups = base.owners, base.holdups
         self.owner = NO_OWNER
         self._labels: Mapping[str, str] = {}
         self.seen = SeenIncidents(sandbox_id)
         self._id = sandbox_id
-        self._holdup = Holdup()
-        self._has_lost_command = False
+        self._mask_path = f"sandboxes/{sandbox_id}/mask"
 
     def __reduce__(self) -> tuple[object, ...]:
         return SandboxApi, (self.base, self._id), (self.owner, self.seen)
@@ -69,11 +67,18 @@ class SandboxApi(Api):
             raise
 
     def note_holdup(self, since: float) -> None:
-        self._holdup.add(since)
+        self.holdups.add(self._id, since)
 
     def note_lost_command(self) -> None:
         self.seen.add([LOST_COMMAND])
-        self._has_lost_command = True
+        self.holdups.set_lost_command(self._id, True)
+
+    async def tell_lost_command(self) -> None:
+        """Masks the sandbox if any handle of this client has lost a command in that sandbox."""
+        if self.holdups.has_lost_command(self._id):
+            await self.add_to_mask(LOST_COMMAND)
+            # Not before, since this call can be cancelled too.
+            self.holdups.set_lost_command(self._id, False)
 
     def note_description(self, info: Json) -> None:
         self._labels = info.get("labels", self._labels)
@@ -86,16 +91,15 @@ class SandboxApi(Api):
     async def open(
         self, method: str, path: str, *, change: Change | None = None, **options: Any
     ) -> AsyncIterator[httpx.Response]:
-        if self._has_lost_command:
-            self._has_lost_command = False
-            await self.add_to_mask(LOST_COMMAND)
+        if path != self._mask_path:
+            await self.tell_lost_command()
         if change and not change.key and not change.is_harmless:
             # It may take effect even if it fails.
             self.seen.note_change_without_key()
-        options["headers"] = self.list_headers() | self._holdup.list_headers()
+        options["headers"] = self.list_headers() | self.holdups.list_headers(self._id)
         with self._note_refusal():
             async with self.base.open(method, path, change=change, **options) as response:
-                self._holdup.note_delivery(options["headers"])
+                self.holdups.note_delivery(self._id, options["headers"])
                 await self._note_response(method, response, change)
                 yield response
 
@@ -124,7 +128,7 @@ class SandboxApi(Api):
         self.seen.add([incident])
         fields = {"kind": incident.kind, "masked": True, "message": incident.message}
         try:
-            await self.call("POST", f"sandboxes/{self._id}/mask", json=fields, needs=self._id)
+            await self.call("POST", self._mask_path, json=fields, needs=self._id)
         except TidepoolError as error:
             message = "only this handle knows that sandbox %s is masked: %s"
             logging.getLogger("tidepool").warning(message, self.seen.name, error)

@@ -1,31 +1,55 @@
-"""Measures how long the requests of a handle have found no host that could answer them.
+"""Keeps what a client has lost while no host could answer, until the sandbox has been told.
 
-`api.py` reports each failure, and `handles.py` tells the sandbox with its next request. That also
-covers a request that its caller has cancelled.
+`api.py` reports each failure, and `handles.py` tells the sandbox with the client's next request.
+That also covers a request that its caller has cancelled, and a removal by labels.
 """
 
 import time
+from dataclasses import dataclass
 
 HEADER = "Tidepool-Waited"
+# Sandboxes that expire never leave the table, so the oldest entries have to.
+MAX_SANDBOXES = 100_000
 
 
+@dataclass
 class Holdup:
-    """The time that no host knows of yet."""
+    seconds: float = 0.0
+    counted_to: float = 0.0
+    has_lost_command: bool = False
+
+
+class Holdups:
+    """By the ids of sandboxes. A sandbox gets an entry only when one of its requests fails."""
 
     def __init__(self) -> None:
-        self._seconds = 0.0
-        self._counted_to = 0.0
+        self._all: dict[str, Holdup] = {}
 
-    def add(self, since: float) -> None:
+    def _open(self, sandbox_id: str) -> Holdup:
+        if len(self._all) >= MAX_SANDBOXES:
+            self.forget(next(iter(self._all)))
+        return self._all.setdefault(sandbox_id, Holdup())
+
+    def add(self, sandbox_id: str, since: float) -> None:
         """Counts the time from `since` until now. Parallel requests count their time once."""
-        now = time.monotonic()
-        self._seconds += max(0.0, now - max(since, self._counted_to))
-        self._counted_to = now
+        own, now = self._open(sandbox_id), time.monotonic()
+        own.seconds += max(0.0, now - max(since, own.counted_to))
+        own.counted_to = now
 
-    def list_headers(self) -> dict[str, str]:
-        return {HEADER: str(int(self._seconds * 1000))} if self._seconds else {}
+    def list_headers(self, sandbox_id: str) -> dict[str, str]:
+        own = self._all.get(sandbox_id)
+        return {HEADER: str(int(own.seconds * 1000))} if own and own.seconds else {}
 
-    def note_delivery(self, headers: dict[str, str]) -> None:
+    def note_delivery(self, sandbox_id: str, headers: dict[str, str]) -> None:
         """Forgets the time that a host has got with these headers."""
-        if HEADER in headers:
-            self._seconds = max(0.0, self._seconds - (int(headers[HEADER]) + 1) / 1000)
+        if HEADER in headers and (own := self._all.get(sandbox_id)):
+            own.seconds = max(0.0, own.seconds - (int(headers[HEADER]) + 1) / 1000)
+
+    def has_lost_command(self, sandbox_id: str) -> bool:
+        return sandbox_id in self._all and self._all[sandbox_id].has_lost_command
+
+    def set_lost_command(self, sandbox_id: str, is_untold: bool) -> None:
+        self._open(sandbox_id).has_lost_command = is_untold
+
+    def forget(self, sandbox_id: str) -> None:
+        self._all.pop(sandbox_id, None)

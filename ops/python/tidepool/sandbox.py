@@ -428,6 +428,7 @@ class AsyncSandbox:
             query = {"forget": not keep_checkpoints}
             await self._api.call("DELETE", self._url, params=query, change=Change(key, query))
         self._api.owners.forget(self.id)
+        self._api.holdups.forget(self.id)
 
     async def _change_service(self, service: str, action: str, key: str | None) -> ServiceStatus:
         url = f"{self._url}/services/{quote(service, safe='')}/{action}"

@@ -197,6 +197,8 @@ def test_unreachable_server_masks_until_it_answers(create, model, options, url):
         for _ in range(2):
             lost = box.exec(call)
             assert (lost.text, lost.masked) == ("lost\n", True)
+    check = box.exec(build_agent("urllib.request.urlopen(f'{sys.argv[1]}/health')", url))
+    assert "404" in check.error_text and list_mask(check) == ["model_unreachable"]
     fork = box.fork()
     box.restore(force=True)
     for number, each in enumerate([box, fork], 1):

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use tidepool_cluster_tests::kernel::keep_all_shortcuts;
 use tidepool_cluster_tests::{TestHost, run_command, wait_until};
 
 const GIB: u64 = 1 << 30;
@@ -23,6 +24,8 @@ impl Drop for Mounted {
 
 #[test]
 fn unused_images_make_room_in_their_own_file_system_which_grows_with_its_setting() {
+    // The server of an image would outlive the daemon, and keep the volume in use.
+    keep_all_shortcuts();
     let mut host = TestHost::prepare();
     std::fs::create_dir(host.state()).unwrap();
     let state = host.state().display().to_string();

@@ -1,11 +1,13 @@
 //! Gaps that mask a sandbox, and gaps in which it has lost nothing.
 
+use std::io::Write;
+use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::{id_of, stdout_of};
-use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, wait_until};
+use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, run_command, wait_until};
 use tidepool_proto::api::ExecRequest;
 
 use super::{list_kinds, mask_delays, read_mask, run};
@@ -124,6 +126,56 @@ fn long_restart_of_a_daemon_masks_the_sandbox_whose_client_has_waited() {
         list_incidents(&host.cli(argv).json()["turn"]),
         ["time_lost!"]
     );
+    assert_eq!(read_mask(&host, "alone"), [""; 0]);
+}
+
+#[test]
+fn second_failover_of_the_same_work_counts_the_first_one_too() {
+    let mut fleet = Fleet::with_options(3, |_| {
+        vec![LIMIT.into(), "--checkpoint-idle-after=0s".into()]
+    });
+    run(fleet.host(0), "sandbox create a small --host host-2");
+    (fleet.host(0)).exec("a", "while sleep 1; do :; done >/dev/null 2>&1 &");
+    let (since, mut holder) = (Instant::now(), 2);
+    for is_second in [false, true] {
+        outlast_limit(since);
+        fleet.kill_machine(holder);
+        let (asked, lost) = (fleet.host((holder + 1) % 3), holder);
+        wait_until("it runs elsewhere", || {
+            let shown = run(asked, "sandbox show a");
+            let number = shown["host"].as_str().and_then(|own| own[5..].parse().ok());
+            holder = number.unwrap_or(lost);
+            holder != lost && shown["mask"].is_array()
+        });
+        if is_second {
+            assert!(read_lost_ms(asked, "a") >= GAP.as_millis() as u64);
+            assert_eq!(read_mask(asked, "a"), ["time_lost"]);
+        }
+        fleet.host_mut(lost).start();
+        fleet.wait_for_replicas(3);
+    }
+}
+
+#[test]
+fn hang_of_a_daemon_masks_the_request_that_has_waited_through_it() {
+    let host = TestHost::with_options([LIMIT.into()]);
+    host.create("awaited");
+    host.create("alone");
+    let signal = |name: &str| run_command("kill", &[name, &host.daemon_pid().to_string()]);
+    signal("-STOP");
+    let send = |name: &str| {
+        let (body, path) = (r#"{"argv":["true"]}"#, format!("/v1/sandboxes/{name}/exec"));
+        let head = "Host: a\r\nConnection: close\r\nContent-Type: application/json";
+        let mut stream = UnixStream::connect(host.socket()).unwrap();
+        let request = format!("POST {path} HTTP/1.1\r\n{head}\r\nContent-Length: 17\r\n\r\n{body}");
+        stream.write_all(request.as_bytes()).unwrap();
+        stream
+    };
+    let awaited = send("awaited");
+    outlast_limit(Instant::now());
+    signal("-CONT");
+    let response = std::io::read_to_string(awaited).unwrap();
+    assert!(response.contains("time_lost"), "{response}");
     assert_eq!(read_mask(&host, "alone"), [""; 0]);
 }
 

@@ -1,9 +1,13 @@
 //! A failover takes back neither finished work nor a file that a client has read, unless it masks.
 
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
+
 use tidepool_cluster_tests::api::calls;
+use tidepool_cluster_tests::clients::ChildGuard;
 use tidepool_cluster_tests::counter::start_counter;
 use tidepool_cluster_tests::output::{id_of, stdout_of};
-use tidepool_cluster_tests::{Fleet, TestHost, wait_until};
+use tidepool_cluster_tests::{Fleet, TestHost, program, wait_until};
 use tidepool_proto::api::ExecState;
 use tidepool_proto::api::files::FileQuery;
 
@@ -119,6 +123,20 @@ fn failover_masks_if_it_takes_back_what_a_client_has_seen() {
     wait_until("it is detached", || {
         list_states()[0].state == ExecState::Detached
     });
+    create("output", "");
+    let printer = "until [ -e /go ]; do sleep .1; done; echo seen; exec sleep 9999";
+    let start = "exec output -d --key=k --checkpoint-every=never -- sh -c".split(' ');
+    host.cli(start.chain([printer])).json();
+    host.touch_inside(&id_of(&run(host, "sandbox show output")), "/go");
+    let mut follower = Command::new(program("tidepool"));
+    follower.env_remove("TIDEPOOL_HOSTS").stdout(Stdio::piped());
+    follower.arg("--socket").arg(host.socket());
+    let follower = follower.args(["command", "follow", "output", "k"]).spawn();
+    let mut follower = ChildGuard(follower.unwrap());
+    let mut lines = BufReader::new(follower.0.stdout.take().unwrap()).lines();
+    assert_eq!(lines.next().unwrap().unwrap(), "seen");
+    drop(follower);
+    wait_until("it has left", || host.log().contains("left unsaved output"));
     create("polled", "");
     host.exec("polled", TICKER);
     let id = id_of(&run(host, "sandbox show polled"));
@@ -139,6 +157,7 @@ fn failover_masks_if_it_takes_back_what_a_client_has_seen() {
         "in-memory",
         "port",
         "left",
+        "output",
     ] {
         assert_eq!(read_mask(host, name), ["changes_lost"], "{name}");
     }

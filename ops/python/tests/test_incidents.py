@@ -4,6 +4,7 @@ import pickle
 
 import pytest
 from cluster import HOSTS, IMAGE
+from masking import mask_sandbox
 
 from tidepool import Client, ConflictError, MaskedError
 
@@ -80,6 +81,16 @@ def test_new_handles_and_forks_know_the_mask_and_a_client_can_raise_it(client, s
             with pytest.raises(MaskedError, match="without its processes"):
                 call()
         assert strict.get(sandbox.name).exec("true").code == 0
+
+
+def test_missing_file_of_a_masked_sandbox_raises_the_mask(sandbox):
+    with Client(raise_on_mask=True) as strict:
+        handle = strict.get(sandbox.id)
+        with pytest.raises(FileNotFoundError):
+            handle.files.read("/absent")
+        mask_sandbox(sandbox)
+        with pytest.raises(MaskedError):
+            handle.files.read("/absent")
 
 
 def test_client_learns_the_other_hosts_and_uses_them_last():

@@ -8,7 +8,7 @@ import json
 import ssl
 import time
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from functools import cache
 from pathlib import Path
@@ -94,7 +94,13 @@ class Api:
 
     @asynccontextmanager
     async def open(
-        self, method: str, path: str, *, change: Change | None = None, **options: Any
+        self,
+        method: str,
+        path: str,
+        *,
+        change: Change | None = None,
+        on_refusal: Callable[[httpx.Response], Awaitable[None]] | None = None,
+        **options: Any,
     ) -> AsyncIterator[httpx.Response]:
         """Sends a request once. The options are those of `httpx.Request`."""
         endpoint = self.endpoints[0]
@@ -106,7 +112,10 @@ class Api:
             assert isinstance(response.stream, httpx.AsyncByteStream)
             response.stream = WatchedBody(response.stream, self.watchdog, endpoint)
             if response.is_error:
-                raise parse_failure(response.status_code, await response.aread())
+                failure = parse_failure(response.status_code, await response.aread())
+                if on_refusal and response.is_client_error:
+                    await on_refusal(response)
+                raise failure
             self.hosts.note_success(endpoint)
             if KEY_HEADER in request.headers and REPLAYED_HEADER not in response.headers:
                 raise TidepoolError(

@@ -136,7 +136,17 @@ class AsyncFiles:
 
     async def _receive_content(self, file: IO[bytes], max_bytes: int | None, **query: Any) -> None:
         url, params = f"{self._url}/content", self._add_defaults(query)
-        await receive_content(self._api, url, params, file, max_bytes, needs=self._sandbox_id)
+        with self._check_mask():
+            await receive_content(self._api, url, params, file, max_bytes, needs=self._sandbox_id)
+
+    @contextmanager
+    def _check_mask(self) -> Iterator[None]:
+        """A grader may score a missing file too, so the mask goes before that error."""
+        try:
+            yield
+        except OSError:
+            self._api.raise_if_masked()
+            raise
         self._api.raise_if_masked()
 
     async def _send_content(self, file: IO[bytes], key: str | None, **query: Any) -> FileInfo:

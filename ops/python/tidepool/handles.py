@@ -97,11 +97,18 @@ class SandboxApi(Api):
             # It may take effect even if it fails.
             self.seen.note_change_without_key()
         options["headers"] = self.list_headers() | self.holdups.list_headers(self._id)
+        if method == "GET":
+            # A file that is missing is a result too.
+            options["on_refusal"] = self._note_failed_read
         with self._note_refusal():
             async with self.base.open(method, path, change=change, **options) as response:
                 self.holdups.note_delivery(self._id, options["headers"])
                 await self._note_response(method, response, change)
                 yield response
+
+    async def _note_failed_read(self, response: httpx.Response) -> None:
+        if "Tidepool-Masked" in response.headers:
+            await self._note_response("GET", response, None)
 
     async def _note_response(
         self, method: str, response: httpx.Response, change: Change | None

@@ -247,11 +247,13 @@ impl LostTime {
 
     /// Writes the sums into the evidence of a turn that has ended at `ended_ms`.
     pub fn add_to(&self, evidence: &mut Evidence, ended_ms: u64) {
-        let Balance { total, debt, .. } = self.advance(self.sum_up(), ended_ms);
-        if total > 0 {
+        let sums = self.advance(self.sum_up(), ended_ms);
+        // The next failover takes the work after this turn for new, and gives it its whole slack.
+        let spent_slack = (sums.rerun as f64 * SLACK) as u64;
+        if sums.total > 0 {
             evidence.add_note(&TurnNote::LostTime {
-                total_ms: total,
-                debt_ms: debt,
+                total_ms: sums.total,
+                debt_ms: sums.debt + spent_slack,
             });
         }
     }

@@ -106,13 +106,16 @@ impl Sender {
         };
         let watch = proxy.watch_server(&to).await;
         drop((proxy, spare));
+        let is_call = tidepool_model_proxy::may_be_call(&request);
         let response = server.send_request(request).await.map_err(|e| {
             if !is_malformed(&e) {
                 return Failure::Broken(e);
             }
             Failure::Broken(Refusal::failed(format!("the response of {to} has {e}")).into())
         })?;
-        watch(Contact::Answered);
+        if is_call {
+            watch(Contact::Answered);
+        }
         let status = response.status().as_u16();
         mask_response(response, &masks).ok_or_else(|| {
             let text = format!(

@@ -64,6 +64,7 @@ pub struct HostContext {
     pub(crate) lease: Option<Arc<HostLease>>,
     /// The last time in which this daemon had no lease.
     pub(crate) last_lapse: parking_lot::Mutex<Option<Span>>,
+    pub(crate) hangs: crate::state::hangs::Hangs,
     /// The last sign of life of the earlier daemon.
     pub(crate) predecessor_ended_ms: Option<u64>,
     /// The sandboxes for which `cluster/held_requests.rs` has a mask on its way.

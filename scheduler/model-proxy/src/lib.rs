@@ -64,7 +64,7 @@ pub use keys::{KeySource, PLACEHOLDER_KEY};
 pub use mask::Mask;
 pub use meaning::{CallName, Meaning};
 pub use permit::{ServiceUse, UseCheck};
-pub use proxy::{ModelProxy, ProxyLimits, ProxySettings};
+pub use proxy::{ModelProxy, ProxyLimits, ProxySettings, may_be_call};
 pub use sent_calls::SentCalls;
 pub use services::Services;
 pub use steps::Outcome;

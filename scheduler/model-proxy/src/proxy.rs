@@ -86,17 +86,23 @@ impl RoutedRequest {
     }
 }
 
+/// Returns whether a request can ask a model. The answer to a health check repeats no failed call.
+pub fn may_be_call<B>(request: &Request<B>) -> bool {
+    !request.method().is_safe() || request.headers().contains_key(http::header::UPGRADE)
+}
+
 async fn send_masked(
     upstream: Upstream,
     key: Option<ApiKey>,
     request: Request<Body>,
     watch: ServerWatch,
 ) -> Result<Response<Body>, ProxyError> {
+    let is_call = may_be_call(&request);
     let sent = upstream.send(request).await;
     match &sent {
-        Ok(_) => watch(Contact::Answered),
+        Ok(_) if is_call => watch(Contact::Answered),
         Err(e @ ProxyError::Unreachable(_)) => watch(Contact::Unreachable(e.describe())),
-        Err(_) => {}
+        _ => {}
     }
     let response = sent?;
     Ok(match key {

@@ -599,11 +599,13 @@ impl Exec {
     /// Adds the idempotency key to a failure, with a hint on how to repeat the command.
     fn with_repeat_hint(&self, failure: Failure) -> Failure {
         let key = &self.request.key;
-        failure
-            .hint(format!(
+        let hint = match self.request.follow {
+            true => "follow the command again to get its result".into(),
+            false => format!(
                 "repeat the same command with `--key {}` to get its result; it does not run twice",
                 shell_quote(key)
-            ))
-            .with_key(key)
+            ),
+        };
+        failure.hint(hint).with_key(key)
     }
 }

@@ -68,6 +68,7 @@ use self::authority::Operator;
 use self::labels::OperatorClient;
 use self::socket::SocketListener;
 use crate::cluster::forwarding::{forward, forward_to_running, forward_to_running_or_waiting};
+use crate::cluster::held_requests::count_hang;
 use crate::daemon::Daemon;
 use crate::error::{Context, HostError, Result};
 use crate::membership::tls::TlsListener;
@@ -163,7 +164,8 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .merge(of_holder.route_layer(handle.clone()).route_layer(to_holder))
         .merge(quiet.route_layer(to_waiting))
         .merge(of_running.route_layer(handle).route_layer(to_running))
-        .route_layer(once);
+        .route_layer(once)
+        .route_layer(from_fn_with_state(host.clone(), count_hang));
     let routes = Router::from(of_daemon.with_state::<()>(daemon))
         .merge(of_host.with_state::<()>(host.clone()))
         .route("/v1/openapi.json", get(read_openapi))

@@ -49,6 +49,7 @@ pub(crate) struct ExecRelay {
     output: OutputRelay,
     /// The owner that the client knows.
     owner: Option<String>,
+    began: Instant,
     has_started: bool,
     /// `None` if no client waits for the command.
     held: Option<HeldRequest>,
@@ -82,6 +83,7 @@ impl ExecRelay {
             tx,
             output: OutputRelay::default(),
             owner: None,
+            began: Instant::now(),
             has_started: false,
             held: None,
             starts: None,
@@ -122,6 +124,14 @@ impl ExecRelay {
             last.elapsed(),
             self.host.config.limit_lost_time(),
         )
+    }
+
+    /// The sandbox's host does not know that this daemon has hung with a result on its way.
+    fn judge_own_hang(&self) -> Option<Incident> {
+        self.held.as_ref()?;
+        let hang = (self.host.hangs).measure_since(self.began, Instant::now());
+        let rest = self.began.elapsed().saturating_sub(hang);
+        judge_restarts(hang, rest, self.host.config.limit_lost_time())
     }
 
     /// Sends events until the command has ended, on whichever host.
@@ -356,7 +366,7 @@ impl ExecRelay {
             turn.mask = mask;
         }
         if let Some(ExecEvent::Exit { turn, .. }) = events.last_mut()
-            && let Some(incident) = self.take_lost_time()
+            && let Some(incident) = self.take_lost_time().or_else(|| self.judge_own_hang())
         {
             if mask_sandbox(&self.host, &self.sandbox, incident.clone())
                 .await

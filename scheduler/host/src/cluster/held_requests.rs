@@ -6,7 +6,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue};
+use axum::middleware::Next;
+use axum::response::Response;
 use tidepool_basics::tasks;
 use tidepool_host_client::{WAITED, calls};
 use tidepool_proto::api::{Incident, Incidents};
@@ -18,6 +21,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::locator::{Location, RemoteSandbox};
 use crate::host::sandbox_ref::SandboxRef;
+use crate::membership::peers::FORWARDED;
 use crate::operations::masks::add_to_mask;
 use crate::sandbox::lost_time::ORDINARY_WAIT;
 use crate::sandbox::unsaved::DETACHED;
@@ -38,6 +42,28 @@ pub(crate) fn read_waited(headers: &HeaderMap) -> Duration {
         .get(WAITED)
         .and_then(|ms| ms.to_str().ok()?.parse().ok());
     Duration::from_millis(ms.unwrap_or(0)).min(LONGEST_WAIT)
+}
+
+/// Middleware that counts a hang of this daemon for each request which may have waited through it.
+/// A client that has left meanwhile counts too, since its time limit may have expired.
+pub(crate) async fn count_hang(
+    State(host): State<Arc<Host>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let hang = host.hangs.measure_backlog(Instant::now());
+    if hang > read_waited(request.headers()) && is_awaited(&request) {
+        let waited = HeaderValue::from(hang.as_millis() as u64);
+        request.headers_mut().insert(WAITED, waited);
+    }
+    next.run(request).await
+}
+
+/// A renewal and a look at a sandbox hold no work up, and another host measures its own wait.
+fn is_awaited(request: &Request) -> bool {
+    let below = request.uri().path().rsplit_once("/sandboxes/");
+    let action = below.and_then(|(_, rest)| Some(rest.split_once('/')?.1));
+    action.is_some_and(|action| action != "renew") && !request.headers().contains_key(FORWARDED)
 }
 
 /// Dropping it after a long wait masks the sandbox.

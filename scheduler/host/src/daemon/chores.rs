@@ -8,7 +8,7 @@ use tidepool_basics::tasks;
 use super::expiry::{keep_expiring, keep_following_gateway_records};
 use super::idle_sandboxes::keep_finding_idle;
 use super::images::{keep_evicting_images, keep_removing_layers};
-use super::lost_time::{keep_finding_waits, start_sharing_cpus};
+use super::lost_time::{keep_finding_hangs, keep_finding_waits, start_sharing_cpus};
 use super::pressure::keep_relieving_memory;
 use super::upkeep::{
     keep_following_upkeep, keep_forgetting_sandboxes, keep_marking_sleepers, keep_stopping_paused,
@@ -45,6 +45,7 @@ pub(super) fn start_chores(host: &Arc<Host>) {
     tasks::spawn(host.start_trials.clone().keep_trying());
     tasks::spawn(return_freed_memory());
     tasks::spawn(keep_finding_waits(host.clone()));
+    tasks::spawn(keep_finding_hangs(host.clone()));
     start_sharing_cpus(host);
     host.backends.start_maintenance();
 }

@@ -13,6 +13,7 @@ use tidepool_scheduler_core::lost_time::{Span, weigh_cpu_wait};
 use crate::clock::now_ms;
 use crate::host::Host;
 use crate::sandbox::Sandbox;
+use crate::state::hangs::PULSE;
 use crate::state::lease::{self, HostLease};
 use crate::store::fetch_waits::Fetched;
 
@@ -35,6 +36,13 @@ pub(super) fn start_sharing_cpus(host: &Arc<Host>) {
             }
         }
     });
+}
+
+pub(super) async fn keep_finding_hangs(host: Arc<Host>) {
+    loop {
+        host.hangs.note_life(Instant::now());
+        tokio::time::sleep(PULSE).await;
+    }
 }
 
 pub(super) async fn keep_finding_waits(host: Arc<Host>) {

@@ -308,6 +308,7 @@ impl Foundation {
             refuses_large_turns: Default::default(),
             lease: None,
             last_lapse: Default::default(),
+            hangs: Default::default(),
             predecessor_ended_ms: DiskProbe::read_last_write_ms(self.state.root()),
             pending_masks: Default::default(),
             room: Room::start(

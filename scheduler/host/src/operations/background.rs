@@ -5,7 +5,7 @@
 //! reported only after a checkpoint. Input with `checkpoint` set is confirmed in the same way.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -46,8 +46,24 @@ pub(crate) struct StartGate {
 
 impl StartGate {
     pub(crate) async fn run(mut self) {
-        let mut held = self.hold_start().await.into_iter();
-        let mut output = OutputRelay::default();
+        let held = self.hold_start().await;
+        let start = held.first().cloned();
+        let has_read = self.pass_events(held).await;
+        if let Some(ExecEvent::Started { key, .. }) = start
+            && has_read
+            && self.client.is_closed()
+        {
+            // The command must not wait for room in the channel meanwhile.
+            drop(self.events);
+            self.sandbox.note_seen_output(&self.host, &key).await;
+        }
+    }
+
+    /// Returns whether the client has read output. One that only starts a command leaves at once.
+    async fn pass_events(&mut self, held: Vec<ExecEvent>) -> bool {
+        let is_reader = matches!(held[..], [ExecEvent::Started { resumed: true, .. }, ..]);
+        let (mut held, since) = (held.into_iter(), Instant::now());
+        let (mut output, mut has_read) = (OutputRelay::default(), false);
         loop {
             let event = match held.next() {
                 Some(event) => Some(event),
@@ -56,11 +72,13 @@ impl StartGate {
                     () = self.client.closed() => None,
                 },
             };
-            let Some(event) = event else { return };
+            let Some(event) = event else { return has_read };
+            let is_output = matches!(event, ExecEvent::Stdout { .. } | ExecEvent::Stderr { .. });
+            has_read |= is_output && (is_reader || since.elapsed() > SHORT_COMMAND);
             let is_last = matches!(event, ExecEvent::Error { .. });
             for new in output.pass(event) {
                 if self.client.send(new).await.is_err() || is_last {
-                    return;
+                    return has_read;
                 }
             }
         }

@@ -45,9 +45,12 @@ pub(crate) async fn find_loss_ms(host: &HostContext, assignment: &Assignment) ->
             .and_then(|ms| ms.parse().ok());
         event.time_ms.saturating_sub(silent_ms.unwrap_or(lease_ms))
     });
-    // A leader counts no silence during an outage of the store, which has frozen every host.
+    // A leader counts no silence during an outage of the store, which has frozen every host. That
+    // outage began a lease before the lapse, and the lost host may have ended right then.
     match *host.last_lapse.lock() {
-        Some(lapse) if lapse.to + LAPSE_SPREAD_MS >= since_ms => since_ms.min(lapse.from),
+        Some(lapse) if lapse.to + LAPSE_SPREAD_MS >= since_ms => {
+            since_ms.min(lapse.from.saturating_sub(lease_ms))
+        }
         _ => since_ms,
     }
 }

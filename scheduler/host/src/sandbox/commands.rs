@@ -71,6 +71,8 @@ pub(crate) struct RunningCommand {
     pub(crate) has_new_job: bool,
     /// Sends input. None until the program runs.
     pub(crate) control: Option<JobControl>,
+    /// The time of its newest output.
+    pub(crate) printed_ms: u64,
     /// The command ended, and its turn is being committed.
     pub(crate) has_ended: bool,
     /// Closed when its turn has ended.

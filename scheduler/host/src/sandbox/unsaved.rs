@@ -14,6 +14,7 @@ use tidepool_scheduler_core::background_work::{WorkSample, WorkWatch};
 use crate::backend::capturer::{ShownChange, ShownFiles};
 use crate::context::HostContext;
 use crate::error::Result;
+use crate::sandbox::commands::RunningCommand;
 use crate::sandbox::record::{SandboxRecord, UnsavedNote};
 use crate::sandbox::{Sandbox, TurnState};
 
@@ -158,6 +159,22 @@ impl Sandbox {
             .is_some_and(|own| own.jobs.needs_dump(key))
         {
             self.note_unsaved(host, state, DETACHED).await;
+        }
+    }
+
+    /// Call this when a client leaves a background command whose output it has read. Only a client
+    /// that stays can compare that output with the output after a failover.
+    pub(crate) async fn note_seen_output(&self, host: &HostContext, key: &str) {
+        let state = &mut *self.lock_turn_state().await;
+        let Some(running) = &state.running else {
+            return;
+        };
+        let since_ms = running.unsaved_work.changed_from_ms;
+        let is_unsaved = |own: &RunningCommand| own.key == key && own.printed_ms >= since_ms;
+        if self.running_commands().lock().iter().any(is_unsaved) {
+            let what = "output that a client has read";
+            self.note_unsaved(host, state, what).await;
+            tracing::info!(sandbox = %self.record.name, key, "a reader has left unsaved output");
         }
     }
 

@@ -6,6 +6,7 @@ pub(crate) mod comebacks;
 pub(crate) mod disk_probe;
 pub mod domain_key;
 pub(crate) mod freed_memory;
+pub(crate) mod hangs;
 mod image_volume;
 pub(crate) mod layout;
 pub(crate) mod lease;

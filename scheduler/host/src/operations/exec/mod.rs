@@ -494,6 +494,9 @@ impl Exec {
     }
 
     async fn send_output(&self, stream: OutputStream, offset: u64, data: &[u8]) {
+        if self.request.background {
+            self.update_command(|running| running.printed_ms = now_ms());
+        }
         let since = Instant::now();
         let _ = self.tx.send(output_event(stream, offset, data)).await;
         (self.client_wait_us).fetch_add(since.elapsed().as_micros() as u64, Relaxed);
@@ -672,6 +675,7 @@ impl Exec {
             client: self.tx.downgrade(),
             has_new_job: false,
             control: None,
+            printed_ms: 0,
             has_ended: false,
             on_end: watch::Sender::default(),
         }

@@ -57,11 +57,17 @@ impl Restore<'_> {
             true => newest.started_ms,
             false => self.find_end_ms(target).await.max(newest.ended_ms),
         };
-        let (gap, notes) = (Span { from, to: now_ms() }, &target.plan.notes);
+        let (mut gap, notes) = (Span { from, to: now_ms() }, &target.plan.notes);
         let has_processes = target.plan.manifest.processes.is_some();
         let waits_for_outside = !notes.calls.is_empty() || notes.connection.is_some();
         let has_work =
             has_processes && (waits_for_outside || is_sleep_delayed(running.next_wake, gap));
+        // The last instance began from this checkpoint too, and has left no turn that tells of its
+        // own gap and rerun. So all time since the checkpoint counts.
+        let saved = &target.stored;
+        if has_work && saved.turn == newest.turn && running.local.epoch.0 > saved.epoch.0 + 1 {
+            gap.from = gap.from.min(newest.ended_ms);
+        }
         let (time, limit) = (stopped, self.host.config.limit_lost_time());
         let freeze = Some(Disturbance::Freeze { time, limit }.judge());
         let freeze = freeze.filter(|own| own.masked && has_stood && has_processes);

@@ -1,4 +1,4 @@
-//! Drives the [`LostTime`] of a sandbox. Each place at which the host can delay a sandbox or a
+//! Drives the `LostTime` of a sandbox. Each place at which the host can delay a sandbox or a
 //! request reports here. See `docs/design/119-lost-time.md`.
 
 use std::sync::Arc;

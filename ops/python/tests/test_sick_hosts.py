@@ -185,3 +185,24 @@ async def test_host_without_masks_leaves_no_doubt(connect):
     sandbox = await client.get("a")
     await masks.MaskKeeper(None, MaskedError).look(sandbox)
     assert not sandbox.masked
+
+
+@pytest.mark.parametrize("readiness", [HANGS, (200, "ok")], ids=["hung", "healthy"])
+async def test_cancelled_wait_is_lost_time_only_at_a_silent_host(connect, monkeypatch, readiness):
+    monkeypatch.setattr(watchdog, "PROBE_TIME_S", 200)
+    monkeypatch.setattr(watchdog, "LATE_PROBE_S", 0 if readiness is HANGS else 200)
+    is_probed = asyncio.Event()
+
+    def answer(word):
+        if word == "readyz":
+            is_probed.set()
+        return {"readyz": readiness, "exec": HANGS}.get(word, (200, SANDBOX))
+
+    host = ScriptedHost(answer)
+    sandbox = await (await connect(host)).get("a")
+    command = asyncio.create_task(sandbox.exec("true"))
+    await is_probed.wait()
+    command.cancel()
+    await asyncio.wait([command])
+    await sandbox.describe()
+    assert ("tidepool-waited" in host.heads[-1]) == (readiness is HANGS)

@@ -186,12 +186,20 @@ class Retry:
     async def __aexit__(self, _type: object, error: BaseException | None, _trace: object) -> bool:
         is_repeated = False
         is_cut = isinstance(error, TRANSIENT_ERRORS) or not self._has_progress
+        if isinstance(error, asyncio.CancelledError):
+            self._note_cancelled_wait()
         try:
             is_repeated = await self._judge_error(error)
         finally:
             if self.has_unsaved_command and is_cut and not is_repeated and is_cancelled():
                 self._api.note_lost_command()
         return is_repeated
+
+    def _note_cancelled_wait(self) -> None:
+        """A caller's limit can expire before the watchdog gives a silent host up."""
+        since = self._api.watchdog.find_start_of_silence(self._endpoint)
+        if since is not None:
+            self._api.note_holdup(max(since, self._tried_at))
 
     async def _judge_error(self, error: BaseException | None) -> bool:
         if not isinstance(error, TRANSIENT_ERRORS):

@@ -25,6 +25,8 @@ QUIET_TIME_S = 3.0
 PROBE_TIME_S = 5.0
 # If no other host works, a silent host gets at least this time, since it may only be overloaded.
 MIN_PATIENCE_S = 30.0
+# A host that has left a probe without a response for this long does not count as working.
+LATE_PROBE_S = 1.0
 
 
 class SilentHostError(UnavailableError):
@@ -51,6 +53,14 @@ class Watchdog:
         self._hosts = hosts
         self._patience_s = max(retry_for, MIN_PATIENCE_S)
         self._watches: dict[tuple[asyncio.AbstractEventLoop, Endpoint], Watch] = {}
+        self._unanswered_since: dict[Endpoint, float] = {}
+
+    def find_start_of_silence(self, endpoint: Endpoint) -> float | None:
+        """Returns the time since which a host may hang, if its response to a probe is late."""
+        asked_at = self._unanswered_since.get(endpoint)
+        if asked_at is None or time.monotonic() - asked_at < LATE_PROBE_S:
+            return None
+        return asked_at - QUIET_TIME_S
 
     async def wait(self, endpoint: Endpoint, work: Awaitable[T]) -> T:
         """Awaits one step of a request, or raises `SilentHostError`."""
@@ -66,7 +76,9 @@ class Watchdog:
         timer = loop.call_later(QUIET_TIME_S, begin_watching)
         try:
             async with limit:
-                return await work
+                result = await work
+            self._unanswered_since.pop(endpoint, None)
+            return result
         except TimeoutError:
             if not (watch and limit.expired()):
                 raise
@@ -90,11 +102,13 @@ class Watchdog:
     async def _is_lost(self, endpoint: Endpoint, watch: Watch) -> bool:
         """A host is lost if it fails a probe that another host passes, or if it stays silent."""
         began = time.monotonic()
+        self._unanswered_since.setdefault(endpoint, began)
         own = asyncio.create_task(probe(endpoint))
         try:
             while True:
                 await asyncio.wait([own], timeout=PROBE_TIME_S)
                 if own.done() and own.result():
+                    self._unanswered_since.pop(endpoint, None)
                     return False
                 # Without the store every host fails, and the request is best left where it is.
                 has_better = await self._has_working_host(besides=endpoint)

@@ -14,7 +14,7 @@ use tidepool_proto::ErrorKind;
 use tidepool_proto::api::RemoveQuery;
 use tidepool_proto::hosts::HostState;
 
-use crate::cluster::held_requests::HeldRequest;
+use crate::cluster::held_requests::{HeldRequest, has_pending_mask};
 use crate::error::Result;
 use crate::host::Host;
 use crate::host::locator::{Location, RemoteSandbox};
@@ -92,6 +92,13 @@ pub(crate) async fn forward(
     let mut until = Instant::now() + WAIT;
     loop {
         let remote = match host.locator().locate_sandbox(&which).await {
+            // A description or a removal must not overtake the mask for an abandoned request.
+            Ok(Location::At(_) | Location::Here(_))
+                if has_pending_mask(&host, &which) && Instant::now() < until =>
+            {
+                tokio::time::sleep(RETRY).await;
+                continue;
+            }
             Ok(Location::At(remote)) => remote,
             Ok(_) => return next.run(request).await,
             Err(e) => return e.into_response(),

@@ -163,6 +163,11 @@ pub(crate) fn mask_when_running(host: &Arc<Host>, sandbox: &SandboxRef, incident
     });
 }
 
+/// Returns whether [`mask_when_running`] is still at work for a sandbox.
+pub(super) fn has_pending_mask(host: &Host, sandbox: &SandboxRef) -> bool {
+    (sandbox.id()).is_some_and(|id| host.pending_masks.lock().contains(&id))
+}
+
 /// Masks a sandbox on whichever host runs it. Returns its mask.
 pub(crate) async fn mask_sandbox(
     host: &Arc<Host>,

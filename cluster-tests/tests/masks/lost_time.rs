@@ -176,7 +176,8 @@ fn hang_of_a_daemon_masks_the_request_that_has_waited_through_it() {
     signal("-CONT");
     let response = std::io::read_to_string(awaited).unwrap();
     assert!(response.contains("time_lost"), "{response}");
-    assert_eq!(read_mask(&host, "alone"), [""; 0]);
+    // A command right after the hang would count as one that has waited.
+    assert_eq!(list_kinds(&run(&host, "sandbox show alone")), [""; 0]);
 }
 
 #[test]

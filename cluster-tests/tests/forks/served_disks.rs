@@ -262,6 +262,8 @@ fn daemon_ends_although_a_capture_waits_for_contents() {
 #[test]
 fn sandbox_ends_when_it_needs_lost_contents_and_its_restore_is_refused() {
     let (mut host, id) = start_served();
+    // A replaced disk would give the store its chunks back.
+    wait_for_end_of_replaced_disks(&host);
     Base::open(&host, &id).forget_contents();
     host.stop();
     flip_bits(&host);

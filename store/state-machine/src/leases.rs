@@ -46,6 +46,8 @@ pub struct Leases {
     takeover: Takeover,
     /// The run of each host and its last renewal, or the moment at which `plan` saw it begin.
     renewed: BTreeMap<HostId, (HostRun, Duration)>,
+    /// The last sign of life of each host, without the graces that `renewed` gets.
+    heard: BTreeMap<HostId, Duration>,
     /// The last renewal of each host from before this term was noted. Some may be of this term.
     renewed_before: BTreeMap<HostId, Duration>,
     /// Runs that `plan` declared lost. The command may be under way, so they get no lease any
@@ -142,6 +144,7 @@ impl Leases {
                 let own = self.renewed_before.remove(&id).unwrap_or(begin);
                 let renewal = (HostRun(run), own.max(begin));
                 self.renewed.entry(id).or_insert(renewal);
+                (self.heard.entry(id)).or_insert(earlier_leaders_end.unwrap_or(now));
             }
         }
     }
@@ -153,6 +156,7 @@ impl Leases {
             return false;
         }
         self.renewed.insert(host, (run, now));
+        self.heard.insert(host, now);
         self.silent.remove(&host);
         true
     }
@@ -208,10 +212,11 @@ impl Leases {
         silent
     }
 
-    /// Returns the time since a host's last renewal, as far as this leader knows it.
+    /// Returns the time since a host's last renewal, or since the end of the last leader that may
+    /// have got one.
     pub fn measure_silence(&self, host: &Host, now: Duration) -> Duration {
-        let renewed = read_id(&host.id).and_then(|id| self.renewed.get(&id));
-        renewed.map_or(LEASE, |(_, at)| now.saturating_sub(*at).max(LEASE))
+        let heard = read_id(&host.id).and_then(|id| self.heard.get(&id));
+        heard.map_or(LEASE, |at| now.saturating_sub(*at).max(LEASE))
     }
 
     /// Returns whether a host has renewed its lease lately. During the grace of a cold start, the

@@ -131,3 +131,23 @@ fn lost_host_returns_in_the_state_that_its_operator_chose_last() {
         assert_eq!(leader.read_states()[0], chosen);
     }
 }
+
+#[test]
+fn silence_of_a_host_includes_the_stall_of_a_leader_and_an_election() {
+    let measure = |leader: &Leader| {
+        let host = load_host(&leader.meta, HostId([1; 16])).unwrap().unwrap();
+        leader.leases.measure_silence(&host, leader.now).as_secs()
+    };
+    let mut leader = Leader::new();
+    leader.supervise(1, &[1, 2]);
+    leader.now += Duration::from_secs(60);
+    leader.supervise(1, &[2]);
+    assert_eq!(measure(&leader), 61);
+
+    let mut leader = Leader::new();
+    leader.supervise(1, &[1, 2]);
+    leader.leases.lead(2, Some(leader.now));
+    leader.now += Duration::from_secs(5);
+    leader.supervise(2, &[2]);
+    assert_eq!(measure(&leader), 7);
+}

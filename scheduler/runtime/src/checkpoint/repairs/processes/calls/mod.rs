@@ -1,8 +1,8 @@
 //! Lets system calls go on that a freeze, a dump or a restore has interrupted: see
 //! `docs/design/39-interrupted-calls.md`.
 //!
-//! From top to bottom: `sandbox`, `thread` and `unreachable`, `process`, and the pure `plan`,
-//! `stub` and `call`.
+//! From top to bottom: `sandbox`, `wake`, `thread` and `unreachable`, `process`, and the pure
+//! `plan`, `stub` and `call`.
 
 #[cfg(target_arch = "x86_64")]
 mod call;
@@ -20,6 +20,8 @@ mod stub;
 mod thread;
 #[cfg(target_arch = "x86_64")]
 mod unreachable;
+#[cfg(target_arch = "x86_64")]
+mod wake;
 
 pub(crate) use sandbox::continue_calls;
 pub(crate) use sandbox::thaw_sandbox;

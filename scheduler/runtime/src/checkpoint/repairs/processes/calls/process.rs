@@ -22,6 +22,8 @@ pub(super) struct StoppedProcess {
     pub(super) pid: i32,
     pub(super) name: String,
     pub(super) has_pending_stop: bool,
+    /// `SIGCHLD` is pending.
+    pub(super) has_signal_of_child: bool,
 }
 
 impl StoppedProcess {
@@ -35,6 +37,7 @@ impl StoppedProcess {
             pid: pid.parse().ok()?,
             name: find_field(&status, "Name:")?.to_owned(),
             has_pending_stop: pending & 1 << (libc::SIGSTOP - 1) != 0,
+            has_signal_of_child: pending & 1 << (libc::SIGCHLD - 1) != 0,
         })
     }
 

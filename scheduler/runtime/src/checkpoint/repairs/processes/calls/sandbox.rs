@@ -1,11 +1,12 @@
 //! Goes through the threads of a sandbox, and lets their interrupted calls go on.
 
-use super::call::{Family, INTERRUPTED, NO_RESULT_YET, RESTART, RESTART_FROM_BLOCK};
+use super::call::{Family, INTERRUPTED, NO_RESULT_YET};
 use super::process::StoppedProcess;
 use super::saved::{SavedCall, StoppedCalls};
 use super::shared::{WAITS, report_cut_call};
 use super::thread::StoppedThread;
 use super::unreachable::{is_cut, may_be_cut_32};
+use super::wake::measure_sleep;
 use crate::checkpoint::frozen::ptrace::StoppedThreads;
 use crate::checkpoint::frozen::sandbox::INIT_PID;
 use crate::checkpoint::frozen::sockets::run_on_own_thread;
@@ -16,7 +17,6 @@ use crate::resources::cgroup::Cgroups;
 use std::collections::HashMap;
 use std::path::Path;
 use std::time::Duration;
-use tidepool_inspector::ThreadWait;
 
 const TRACED: &str = "a debugger traces it";
 
@@ -70,7 +70,6 @@ pub(crate) fn continue_calls(
         let is_traced = !threads.iter().all(|tid| stopped.contains(*tid));
         for tid in threads {
             let wait = WAITS.get().and_then(|waits| waits.take(tid as u32));
-            found.next_wake = found.next_wake.min(measure_sleep(wait.as_ref()));
             let registers = stopped.read_registers(tid).ok();
             let Some(registers) = registers.filter(|r| r.cs == CODE_64 && !is_traced) else {
                 match wait.filter(|wait| is_cut(process, tid, wait, registers.as_ref())) {
@@ -78,6 +77,7 @@ pub(crate) fn continue_calls(
                     Some(wait) => report(wait.number, "it is a 32-bit program"),
                     None => {}
                 }
+                found.next_wake = Duration::ZERO;
                 continue;
             };
             let mut thread = StoppedThread {
@@ -88,6 +88,7 @@ pub(crate) fn continue_calls(
                 registers,
                 wait,
             };
+            found.next_wake = found.next_wake.min(measure_sleep(&thread));
             let call = match &dumped {
                 Some(dumped) => dumped.get(&(process.pid, registers.rsp)).copied(),
                 None => thread.describe_call(),
@@ -107,20 +108,6 @@ pub(crate) fn continue_calls(
         }
     }
     found
-}
-
-/// Returns the time until a stopped thread runs by itself. In doubt, that time is zero.
-fn measure_sleep(wait: Option<&ThreadWait>) -> Duration {
-    let is_blocked = |wait: &&ThreadWait| {
-        // CRIU rewinds a call by putting its number in place of its result.
-        let is_rewound = [wait.number, libc::SYS_restart_syscall].contains(&wait.result);
-        let is_cut = matches!(wait.result, INTERRUPTED | RESTART_FROM_BLOCK..=RESTART);
-        wait.number >= 0 && (is_cut || is_rewound)
-    };
-    let Some(wait) = wait.filter(is_blocked) else {
-        return Duration::ZERO;
-    };
-    (wait.timer_end).map_or(Duration::MAX, |end| end.saturating_sub(wait.monotonic))
 }
 
 /// Threads under a debugger run at the thaw, so their results can be read only before it.

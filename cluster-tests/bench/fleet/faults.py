@@ -31,7 +31,7 @@ CLEANUP_S = 45
 HOGS = 3
 NEIGHBOURS = 6
 HOST_DISK = "16G"
-DEBIAN_12 = "--without-shortcut=write-tracking,lazy-memory,shared-contents"
+DEBIAN_12 = "--without-shortcut=write-tracking,shared-contents"
 # It is less than a host keeps for itself.
 FREE_ON_FULL_DISK = 400 << 20
 

@@ -15,6 +15,8 @@ use crate::incidents::list_incidents;
 
 /// The length of each fault. A loaded machine does not lose as much by itself.
 const GAP: Duration = Duration::from_secs(12);
+/// A pause of the store that no lease ends in.
+const PAUSE: Duration = Duration::from_millis(1500);
 const LIMIT: &str = "--mask-lost-time=10s";
 
 fn outlast_limit(since: Instant) {
@@ -86,7 +88,8 @@ fn failover_that_waits_for_room_masks_only_sandboxes_with_work_or_a_client() {
     );
     let show = |name: &str| run(host, &format!("sandbox show {name}"));
     for name in ["works", "computes", "abandoned", "read"] {
-        wait_until(name, || list_kinds(&show(name)) == ["time_lost"]);
+        wait_until(name, || !list_kinds(&show(name)).is_empty());
+        assert_eq!(read_mask(host, name), ["time_lost"], "{}", show(name));
     }
     for name in ["sleeps", "serves"] {
         wait_until(name, || {
@@ -205,4 +208,36 @@ fn wait_of_a_client_masks_by_the_option_of_the_host_and_counts_either_way() {
         report_wait(&TestHost::with_options(["--mask-lost-time=1h".into()])),
         [""; 0]
     );
+}
+
+/// Returns a fleet whose second host has the sandbox `a`, and no store node.
+fn start_apart_from_store() -> Fleet {
+    let mut fleet = Fleet::new(1);
+    fleet.add_host_without_store();
+    run(fleet.host(0), "sandbox create a small --host host-1");
+    fleet
+}
+
+#[test]
+fn wait_for_the_store_counts_before_a_request_reaches_its_sandbox_also_if_its_client_leaves() {
+    let fleet = start_apart_from_store();
+    let (store, host) = (fleet.host(0).daemon_pid().to_string(), fleet.host(1));
+    let id = id_of(&run(host, "sandbox show a"));
+    for (key, leaves) in [("stays", false), ("leaves", true)] {
+        let before = read_lost_ms(host, "a");
+        run_command("kill", &["-STOP", &store]);
+        // The host asks the store for the key before all else.
+        let head = format!("Host: a\r\nConnection: close\r\nIdempotency-Key: {key}");
+        let request = format!("POST /v1/sandboxes/{id}/checkpoints HTTP/1.1\r\n{head}\r\n\r\n");
+        let mut stream = UnixStream::connect(host.socket()).unwrap();
+        stream.write_all(request.as_bytes()).unwrap();
+        let since = Instant::now();
+        wait_until("the fault has lasted", || since.elapsed() > PAUSE);
+        let stream = (!leaves).then_some(stream);
+        run_command("kill", &["-CONT", &store]);
+        stream.map(std::io::read_to_string).transpose().unwrap();
+        wait_until(key, || {
+            read_lost_ms(host, "a") >= before + PAUSE.as_millis() as u64 / 2
+        });
+    }
 }

@@ -64,11 +64,20 @@ pub struct HostContext {
     pub(crate) lease: Option<Arc<HostLease>>,
     /// The last time in which this daemon had no lease.
     pub(crate) last_lapse: parking_lot::Mutex<Option<Span>>,
+    /// The time at which this daemon has sent the last renewal that the store has answered.
+    pub(crate) last_renewal: parking_lot::Mutex<Option<std::time::Instant>>,
     pub(crate) hangs: crate::state::hangs::Hangs,
     /// The last sign of life of the earlier daemon.
     pub(crate) predecessor_ended_ms: Option<u64>,
-    /// The sandboxes for which `cluster/held_requests.rs` has a mask on its way.
-    pub(crate) pending_masks: parking_lot::Mutex<std::collections::HashSet<SandboxId>>,
+    /// The sandboxes for which `cluster/held_requests.rs` has a report on its way.
+    pub(crate) pending_reports: parking_lot::Mutex<std::collections::HashSet<(SandboxId, Report)>>,
+}
+
+/// A message to the host of a sandbox about a request that it has not got.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Report {
+    Mask,
+    Wait,
 }
 
 impl HostContext {

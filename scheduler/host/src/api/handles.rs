@@ -15,7 +15,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::actor::Actor;
-use crate::cluster::held_requests::read_waited;
+use crate::cluster::held_requests::{Arrival, is_awaited, read_waited};
 use crate::error::Result;
 use crate::host::Host;
 use crate::host::sandbox_ref::SandboxRef;
@@ -53,6 +53,7 @@ pub(super) async fn serve_handle(
     }
     // A description takes its own look.
     let is_description = names_only_sandbox(&request);
+    let _wait = is_awaited(&request).then(|| sandbox.begin_client_wait(&host));
     let mut response = count_wait(&host, &which, request, next).await;
     let said = if is_read && !is_description && sandbox.instance().is_some() {
         // A reward may be read from a file long after the last turn, and may wait for a thaw.
@@ -75,13 +76,22 @@ fn names_only_sandbox(request: &Request) -> bool {
 }
 
 /// Runs a request, and tells its sandbox that a client has waited for that time.
-async fn count_wait(host: &Host, which: &SandboxRef, request: Request, next: Next) -> Response {
+async fn count_wait(
+    host: &Arc<Host>,
+    which: &SandboxRef,
+    request: Request,
+    next: Next,
+) -> Response {
     let Ok(sandbox) = host.sandboxes.guess(which) else {
         return next.run(request).await;
     };
-    sandbox.note_loss(host, read_waited(request.headers()));
-    // A client that watches a sandbox does not wait for its work.
-    let _wait = (!names_only_sandbox(&request)).then(|| sandbox.begin_client_wait(host));
+    if !is_awaited(&request) {
+        // Its header tells of the wait of an earlier request.
+        sandbox.note_loss(host, read_waited(request.headers()));
+        return next.run(request).await;
+    }
+    sandbox.note_loss(host, Arrival::of(&request).measure_wait(request.headers()));
+    let _wait = sandbox.begin_client_wait(host);
     next.run(request).await
 }
 

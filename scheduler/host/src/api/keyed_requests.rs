@@ -4,6 +4,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::RequestExt;
 use axum::body::Body;
@@ -24,6 +25,7 @@ use super::actor::Actor;
 use super::member::Member;
 use super::responses::{LINES, encode_line};
 use crate::clock::now_ms;
+use crate::cluster::held_requests::HeldRequest;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::host::sandbox_ref::SandboxRef;
@@ -48,6 +50,8 @@ struct KeyedRequest {
     may_remove: bool,
     /// It may remove its own sandbox, whose keys go with that sandbox.
     ends_sandbox: bool,
+    /// Counts the waits for the row as lost time of the sandbox.
+    held: Option<HeldRequest>,
 }
 
 pub(super) async fn answer_once(
@@ -70,10 +74,12 @@ pub(super) async fn answer_once(
         let text = "this token is read-only, and so cannot use a key";
         return Err(HostError::new(ErrorKind::Denied, text));
     }
+    let mut held = None;
     let (sandbox, route) = match path.strip_prefix("/v1/sandboxes/") {
         Some(rest) => {
             let which = request.extract_parts::<SandboxRef>().await;
             let which = which.map_err(|e| HostError::invalid(e.body_text()))?;
+            held = HeldRequest::of(&host, &which, &request);
             let route = rest.split_once('/').map_or("", |(_, route)| route);
             (Some(host.sandboxes.resolve(&which).await?.id), route)
         }
@@ -82,17 +88,21 @@ pub(super) async fn answer_once(
     let fingerprint = (request.headers().get(FINGERPRINT)).map_or(&[][..], HeaderValue::as_bytes);
     let query = request.uri().query().unwrap_or_default();
     let digest = blake3::hash(&[query.as_bytes(), fingerprint].join(&b' '));
-    let keyed = KeyedRequest {
+    let mut keyed = KeyedRequest {
         row: host.store.locate_response(sandbox, actor.team(), &key),
         request: format!("{} {route} {}", request.method(), &digest.to_hex()[..32]),
         is_selection,
         may_remove: request.method() == Method::DELETE || path.ends_with("/files"),
         ends_sandbox: request.method() == Method::DELETE && route.is_empty(),
+        held,
         host,
     };
     match keyed.host.store.find_response(&keyed.row).await? {
-        // In a task: a client that goes away must not leave a change without its row.
-        None => tasks::spawn(async { keyed.keep(next.run(request).await).await }).await?,
+        None => {
+            (keyed.held.iter_mut()).for_each(|held| held.hand_over(&mut request));
+            // In a task: a client that goes away must not leave a change without its row.
+            tasks::spawn(async { keyed.keep(next.run(request).await).await }).await?
+        }
         Some(first) if first.request == keyed.request => {
             let content_type = [(header::CONTENT_TYPE, first.content_type)];
             let status = match first.has_found_nothing {
@@ -110,7 +120,7 @@ pub(super) async fn answer_once(
 
 impl KeyedRequest {
     /// Lets a success reach the client only once its row is stored.
-    async fn keep(self, response: Response) -> Result<Response> {
+    async fn keep(mut self, response: Response) -> Result<Response> {
         let has_found_nothing = self.may_remove && response.status() == StatusCode::NOT_FOUND;
         if !response.status().is_success() && !has_found_nothing {
             return Ok(response);
@@ -136,7 +146,7 @@ impl KeyedRequest {
         Ok(Response::from_parts(head, body))
     }
 
-    async fn pass_lines(self, body: Body, tx: mpsc::Sender<Bytes>) {
+    async fn pass_lines(mut self, body: Body, tx: mpsc::Sender<Bytes>) {
         let (mut pieces, mut unsent) = (body.into_data_stream(), Vec::new());
         while let Some(Ok(piece)) = pieces.next().await {
             unsent.extend_from_slice(&piece);
@@ -152,7 +162,13 @@ impl KeyedRequest {
         }
     }
 
-    async fn store(&self, content_type: &str, body: &[u8], has_found_nothing: bool) -> Result<()> {
+    async fn store(
+        &mut self,
+        content_type: &str,
+        body: &[u8],
+        has_found_nothing: bool,
+    ) -> Result<()> {
+        (self.held.iter_mut()).for_each(|held| held.begin_again(Instant::now()));
         let response = KeptResponse {
             has_found_nothing,
             request: self.request.clone(),

@@ -68,7 +68,7 @@ use self::authority::Operator;
 use self::labels::OperatorClient;
 use self::socket::SocketListener;
 use crate::cluster::forwarding::{forward, forward_to_running, forward_to_running_or_waiting};
-use crate::cluster::held_requests::count_hang;
+use crate::cluster::held_requests::{count_hang, note_arrival};
 use crate::daemon::Daemon;
 use crate::error::{Context, HostError, Result};
 use crate::membership::tls::TlsListener;
@@ -181,6 +181,7 @@ fn router(daemon: Arc<Daemon>) -> Router {
     Router::new()
         .fallback_service(routes)
         .layer(from_fn_with_state(host, access::check_access))
+        .layer(map_request(note_arrival))
 }
 
 /// Serves the API to root on this host. It never ends.

@@ -31,7 +31,7 @@ use super::responses::{
 };
 use super::strict::Checked;
 use crate::cluster::exec::{ExecRelay, KEEP_ALIVE};
-use crate::cluster::held_requests::{HeldRequest, read_waited};
+use crate::cluster::held_requests::{Arrival, HeldRequest};
 use crate::cluster::kept_calls::{offer_to_last_host, weigh_offer};
 use crate::cluster::prefetch;
 use crate::cluster::search::{ask_chosen, find_other_host, find_working_host};
@@ -356,6 +356,7 @@ async fn run_exec(
     State(host): WithHost,
     name: SandboxRef,
     headers: HeaderMap,
+    Extension(arrival): Extension<Arrival>,
     Checked(request): Checked<ExecRequest>,
 ) -> Result<Response> {
     let request = exec::check_request(request)?;
@@ -365,14 +366,14 @@ async fn run_exec(
         if let Some(owner) = read_owner(&headers) {
             check_owner(&host, &sandbox, &owner).await?;
         }
-        sandbox.note_loss(&host, read_waited(&headers));
+        sandbox.note_loss(&host, arrival.measure_wait(&headers));
         tasks::spawn(exec::run_exec(host.clone(), sandbox.clone(), request, tx));
         if let Some(membership) = host.membership.clone() {
             let runs_here = move || membership.has_lease() && sandbox.state() != SandboxState::Dead;
             return Ok(stream_with_keep_alives(rx, KEEP_ALIVE, runs_here));
         }
     } else {
-        let held = HeldRequest::begin(&host, &name, &headers);
+        let held = HeldRequest::begin(&host, &name, arrival, &headers);
         let relay = ExecRelay::new(host, name, request, tx);
         tasks::spawn(relay.for_client(read_owner(&headers), held).run());
     }

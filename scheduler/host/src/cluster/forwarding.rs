@@ -14,7 +14,7 @@ use tidepool_proto::ErrorKind;
 use tidepool_proto::api::RemoveQuery;
 use tidepool_proto::hosts::HostState;
 
-use crate::cluster::held_requests::{HeldRequest, has_pending_mask};
+use crate::cluster::held_requests::{Arrival, HeldRequest, has_pending_report};
 use crate::error::Result;
 use crate::host::Host;
 use crate::host::locator::{Location, RemoteSandbox};
@@ -77,7 +77,7 @@ pub(crate) async fn forward(
     State(host): State<Arc<Host>>,
     Path(parameters): Path<HashMap<String, String>>,
     which: SandboxRef,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
     let was_forwarded = request.headers().contains_key(FORWARDED);
@@ -90,21 +90,29 @@ pub(crate) async fn forward(
         return next.run(request).await;
     }
     let mut until = Instant::now() + WAIT;
+    let mut held = HeldRequest::of(&host, &which, &request);
+    let mut hand_over = |request: &mut Request| {
+        held.iter_mut().for_each(|held| held.hand_over(request));
+    };
     loop {
         let remote = match host.locator().locate_sandbox(&which).await {
-            // A description or a removal must not overtake the mask for an abandoned request.
+            // A description or a removal must not overtake the report of an abandoned request.
             Ok(Location::At(_) | Location::Here(_))
-                if has_pending_mask(&host, &which) && Instant::now() < until =>
+                if has_pending_report(&host, &which) && Instant::now() < until =>
             {
                 tokio::time::sleep(RETRY).await;
                 continue;
             }
             Ok(Location::At(remote)) => remote,
-            Ok(_) => return next.run(request).await,
+            Ok(_) => {
+                hand_over(&mut request);
+                return next.run(request).await;
+            }
             Err(e) => return e.into_response(),
         };
         match membership.peers.connect(remote.addr).await {
             Ok(connection) => {
+                hand_over(&mut request);
                 let is_deletion = parameters.len() == 1 && asks_to_forget(&request);
                 let response = connection.send(bind_request(request, &remote)).await;
                 let response = response.unwrap_or_else(IntoResponse::into_response);
@@ -155,17 +163,17 @@ async fn forward_when_settled(
     };
     let was_forwarded = request.headers().contains_key(FORWARDED);
     let mut until = Instant::now() + FAILOVER_WAIT;
-    let mut held = HeldRequest::begin(host, which, request.headers());
+    let mut held = HeldRequest::begin(host, which, Arrival::of(&request), request.headers());
     loop {
         let obstacle = match host.locator().locate_sandbox(which).await {
             Ok(Location::Here(_)) => {
-                held.hand_over(request.headers_mut());
+                held.hand_over(&mut request);
                 return Ok(next.run(request).await);
             }
             Ok(moved @ Location::At(_)) if was_forwarded => return Err(moved.describe(which)),
             Ok(Location::At(remote)) => match membership.peers.connect(remote.addr).await {
                 Ok(connection) => {
-                    held.hand_over(request.headers_mut());
+                    held.hand_over(&mut request);
                     return connection.send(bind_request(request, &remote)).await;
                 }
                 Err(e) if is_restarting(host, &remote).await => {
@@ -184,7 +192,7 @@ async fn forward_when_settled(
                     .filter(|id| takes_waiting && membership.find_wait(*id).is_some());
                 // The work keeps this host from starting the sandbox, and from passing it on.
                 if let Some(_work) = id.and_then(|id| membership.begin_work(id)) {
-                    held.hand_over(request.headers_mut());
+                    held.hand_over(&mut request);
                     return Ok(next.run(request).await);
                 }
                 pending.describe(which)

@@ -1,6 +1,6 @@
 //! Measures how long a request waits for a host that can answer it. The sandbox's host learns of
-//! that time with the request, or by a mask if the request ends first. `exec.rs` and `forwarding.rs`
-//! use this. See `docs/design/119-lost-time.md`.
+//! that time with the request, or by a report if the request ends first. `exec.rs`, `forwarding.rs`
+//! and the API's middleware use this. See `docs/design/119-lost-time.md`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use tidepool_proto::hosts::LEASE;
 use tidepool_proto::mask::Disturbance;
 use tidepool_proto::{ErrorKind, ErrorReason};
 
+use crate::context::Report;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::locator::{Location, RemoteSandbox};
 use crate::host::sandbox_ref::SandboxRef;
-use crate::membership::peers::FORWARDED;
 use crate::operations::masks::add_to_mask;
 use crate::sandbox::lost_time::ORDINARY_WAIT;
 use crate::sandbox::unsaved::DETACHED;
@@ -30,11 +30,34 @@ use crate::sandbox::unsaved::DETACHED;
 pub(super) const SILENCE: Duration = Duration::from_millis(1250);
 /// A longer time in a header counts as this.
 const LONGEST_WAIT: Duration = Duration::from_secs(24 * 3600);
-/// A mask waits so long for a host that runs its sandbox.
+/// A shorter wait of a request that no host has got fits into the margin of the rule for slack.
+const SHORTEST_REPORTED_WAIT: Duration = Duration::from_millis(250);
+/// A report waits so long for a host that runs its sandbox.
 const MASK_TIME: Duration = Duration::from_secs(3600);
 /// One try ends after this, since the sandbox's host may hang.
 const TRY_TIME: Duration = Duration::from_secs(10);
 const MASK_PAUSE: Duration = Duration::from_millis(250);
+
+/// The time from which a request has waited at this host.
+#[derive(Clone, Copy)]
+pub(crate) struct Arrival(Instant);
+
+impl Arrival {
+    /// Returns the whole wait of a request until now, whatever has held it up.
+    pub(crate) fn measure_wait(self, headers: &HeaderMap) -> Duration {
+        self.0.elapsed().saturating_sub(ORDINARY_WAIT) + read_waited(headers)
+    }
+
+    pub(crate) fn of(request: &Request) -> Self {
+        (request.extensions().get().copied()).unwrap_or_else(|| Self(Instant::now()))
+    }
+}
+
+/// The outermost middleware.
+pub(crate) async fn note_arrival(mut request: Request) -> Request {
+    request.extensions_mut().insert(Arrival(Instant::now()));
+    request
+}
 
 /// Reads for how long a request has waited before it came here.
 pub(crate) fn read_waited(headers: &HeaderMap) -> Duration {
@@ -59,14 +82,14 @@ pub(crate) async fn count_hang(
     next.run(request).await
 }
 
-/// A renewal and a look at a sandbox hold no work up, and another host measures its own wait.
-fn is_awaited(request: &Request) -> bool {
+/// A renewal and a look at a sandbox hold no work up.
+pub(crate) fn is_awaited(request: &Request) -> bool {
     let below = request.uri().path().rsplit_once("/sandboxes/");
     let action = below.and_then(|(_, rest)| Some(rest.split_once('/')?.1));
-    action.is_some_and(|action| action != "renew") && !request.headers().contains_key(FORWARDED)
+    action.is_some_and(|action| action != "renew")
 }
 
-/// Dropping it after a long wait masks the sandbox.
+/// Dropping it during a wait tells the sandbox of that wait.
 pub(crate) struct HeldRequest {
     host: Arc<Host>,
     sandbox: SandboxRef,
@@ -75,12 +98,23 @@ pub(crate) struct HeldRequest {
 }
 
 impl HeldRequest {
-    pub(crate) fn begin(host: &Arc<Host>, sandbox: &SandboxRef, headers: &HeaderMap) -> Self {
+    pub(crate) fn begin(
+        host: &Arc<Host>,
+        sandbox: &SandboxRef,
+        arrival: Arrival,
+        headers: &HeaderMap,
+    ) -> Self {
         Self {
             host: host.clone(),
             sandbox: sandbox.clone(),
-            held: Some((Instant::now(), read_waited(headers))),
+            held: Some((arrival.0, read_waited(headers))),
         }
+    }
+
+    /// Holds a request, unless that request holds no work up.
+    pub(crate) fn of(host: &Arc<Host>, sandbox: &SandboxRef, request: &Request) -> Option<Self> {
+        is_awaited(request)
+            .then(|| Self::begin(host, sandbox, Arrival::of(request), request.headers()))
     }
 
     pub(crate) fn measure(&self) -> Duration {
@@ -101,8 +135,10 @@ impl HeldRequest {
     }
 
     /// Ends the wait, and writes its length into the request.
-    pub(crate) fn hand_over(&mut self, headers: &mut HeaderMap) {
-        headers.insert(WAITED, HeaderValue::from(self.measure().as_millis() as u64));
+    pub(crate) fn hand_over(&mut self, request: &mut Request) {
+        let waited = HeaderValue::from(self.measure().as_millis() as u64);
+        request.headers_mut().insert(WAITED, waited);
+        request.extensions_mut().insert(Arrival(Instant::now()));
         self.end();
     }
 }
@@ -113,8 +149,35 @@ impl Drop for HeldRequest {
         if waited >= self.host.config.limit_lost_time() {
             let incident = Disturbance::AbandonedRequest(waited).judge();
             mask_when_running(&self.host, &self.sandbox, incident);
+        } else if waited >= SHORTEST_REPORTED_WAIT {
+            // It may be the last part of a long delay, whose other parts the sandbox's host knows.
+            let since = Instant::now();
+            let tell = move |host, sandbox| tell_of_wait(host, sandbox, waited + since.elapsed());
+            report_when_running(&self.host, &self.sandbox, Report::Wait, tell);
         }
     }
+}
+
+/// Adds the last `time` to the lost time of a sandbox, on whichever host runs it.
+async fn tell_of_wait(host: Arc<Host>, sandbox: SandboxRef, time: Duration) -> Result<()> {
+    let since = Instant::now();
+    let location = host.locator().locate_sandbox(&sandbox).await?;
+    let time = time + since.elapsed();
+    match (location, &host.membership) {
+        (Location::Here(sandbox), _) => sandbox.note_loss(&host, time),
+        (Location::At(remote), Some(membership)) => {
+            let call = calls::show_sandbox(&remote.id.to_string());
+            let waited = time.as_millis().to_string();
+            let headers = [(WAITED, waited.as_str())];
+            let told = (membership.peers).ask_and_keep(remote.addr, &call, &headers, false);
+            tokio::select! {
+                told = told => drop(told?),
+                moved = wait_for_departure(&host, &remote, SILENCE) => return Err(moved),
+            }
+        }
+        (elsewhere, _) => return Err(elsewhere.describe(&sandbox)),
+    }
+    Ok(())
 }
 
 /// Masks a sandbox if its host is lost before it can have noted that a client has left a command.
@@ -139,33 +202,48 @@ pub(super) async fn guard_detached_command(
 
 /// Masks a sandbox in the background, as soon as a host runs it.
 pub(crate) fn mask_when_running(host: &Arc<Host>, sandbox: &SandboxRef, incident: Incident) {
+    report_when_running(host, sandbox, Report::Mask, move |host, sandbox| {
+        let incident = incident.clone();
+        async move { mask_sandbox(&host, &sandbox, incident).await.map(drop) }
+    });
+}
+
+/// Repeats `send` in the background until it succeeds. A report under way stands for later ones.
+fn report_when_running<F: Future<Output = Result<()>> + Send>(
+    host: &Arc<Host>,
+    sandbox: &SandboxRef,
+    report: Report,
+    send: impl Fn(Arc<Host>, SandboxRef) -> F + Send + 'static,
+) {
     // Another sandbox may get the name meanwhile.
     let Some(id) = sandbox.id() else { return };
-    if !host.pending_masks.lock().insert(id) {
+    if !host.pending_reports.lock().insert((id, report)) {
         return;
     }
     let (host, sandbox, since) = (host.clone(), SandboxRef::from(id), Instant::now());
     tasks::spawn(async move {
         loop {
-            let mask = mask_sandbox(&host, &sandbox, incident.clone());
-            let error = match tokio::time::timeout(TRY_TIME, mask).await {
-                Ok(Ok(_)) => break,
+            let sent = send(host.clone(), sandbox.clone());
+            let error = match tokio::time::timeout(TRY_TIME, sent).await {
+                Ok(Ok(())) => break,
                 Ok(Err(error)) => error,
                 Err(_) => HostError::new(ErrorKind::Unavailable, "its host does not respond"),
             };
             if error.kind != ErrorKind::Unavailable || since.elapsed() > MASK_TIME {
-                tracing::warn!(%sandbox, %error, "cannot add a mask");
+                tracing::warn!(%sandbox, %error, "cannot report a disturbed request");
                 break;
             }
             tokio::time::sleep(MASK_PAUSE).await;
         }
-        host.pending_masks.lock().remove(&id);
+        host.pending_reports.lock().remove(&(id, report));
     });
 }
 
-/// Returns whether [`mask_when_running`] is still at work for a sandbox.
-pub(super) fn has_pending_mask(host: &Host, sandbox: &SandboxRef) -> bool {
-    (sandbox.id()).is_some_and(|id| host.pending_masks.lock().contains(&id))
+/// Returns whether a report that may mask a sandbox is on its way.
+pub(super) fn has_pending_report(host: &Host, sandbox: &SandboxRef) -> bool {
+    let pending = host.pending_reports.lock();
+    let has = |report| (sandbox.id()).is_some_and(|id| pending.contains(&(id, report)));
+    has(Report::Mask) || has(Report::Wait)
 }
 
 /// Masks a sandbox on whichever host runs it. Returns its mask.

@@ -171,6 +171,7 @@ impl LeaseKeeper {
         let (client, membership) = (self.host.store.client.clone(), &self.membership);
         let (id, run) = (membership.id(), membership.run_id());
         let (sent_at, seen) = (lease::now(), membership.list_version());
+        let sent = Instant::now();
         let load = Some(HostLoad {
             is_late: (self.last_late.lock()).is_some_and(|at| at.elapsed() < LATENESS_MEMORY),
             ..self.host.describe_load(membership)
@@ -182,6 +183,7 @@ impl LeaseKeeper {
         let renewed = renewal.await??;
         let length = Duration::from_millis(renewed.length_ms);
         membership.extend_lease(sent_at + length.saturating_sub(MARGIN))?;
+        *self.host.last_renewal.lock() = Some(sent);
         if renewed.lacks_features {
             // The run stays, and so does its lease. After a failure, the next lease asks again.
             let (client, record) = (self.host.store.client.clone(), membership.record());

@@ -11,6 +11,7 @@ use tidepool_runtime::Blocker;
 use tidepool_scheduler_core::lost_time::{Span, weigh_cpu_wait};
 
 use crate::clock::now_ms;
+use crate::cluster::lease_keeper::RENEWAL_INTERVAL;
 use crate::host::Host;
 use crate::sandbox::Sandbox;
 use crate::state::hangs::PULSE;
@@ -18,6 +19,8 @@ use crate::state::lease::{self, HostLease};
 use crate::store::fetch_waits::Fetched;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// On a healthy host, the last answered renewal is younger than this.
+const OLDEST_RENEWAL: Duration = RENEWAL_INTERVAL.saturating_mul(2);
 
 pub(super) fn start_sharing_cpus(host: &Arc<Host>) {
     let (owner, runtime) = (Arc::downgrade(host), tokio::runtime::Handle::current());
@@ -52,6 +55,7 @@ pub(super) async fn keep_finding_waits(host: Arc<Host>) {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         if let Some(lease) = &host.lease {
             count_lapse(&host, lease, &mut lapse_from);
+            count_late_renewal(&host);
         }
         let fetched = host.store.fetch_waits.take_recent();
         if !fetched.is_empty() {
@@ -59,6 +63,14 @@ pub(super) async fn keep_finding_waits(host: Arc<Host>) {
             let count = move || count_fetch_waits(&host, &fetched, since.elapsed());
             let _ = tasks::spawn_blocking(count).await;
         }
+    }
+}
+
+/// A late renewal shows that the store or this daemon is slow, whichever step a request waits in.
+fn count_late_renewal(host: &Host) {
+    let age = host.last_renewal.lock().map(|sent| sent.elapsed());
+    if let Some(age) = age.filter(|age| *age > OLDEST_RENEWAL) {
+        (list_running(host).iter()).for_each(|sandbox| sandbox.note_stall(age));
     }
 }
 

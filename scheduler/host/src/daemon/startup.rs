@@ -308,9 +308,10 @@ impl Foundation {
             refuses_large_turns: Default::default(),
             lease: None,
             last_lapse: Default::default(),
+            last_renewal: Default::default(),
             hangs: Default::default(),
             predecessor_ended_ms: DiskProbe::read_last_write_ms(self.state.root()),
-            pending_masks: Default::default(),
+            pending_reports: Default::default(),
             room: Room::start(
                 &cgroup_parent(&self.state),
                 self.limits.usable_memory_bytes,

@@ -61,4 +61,4 @@ pub use connection::{buffers, frame, transport};
 pub use error::ClientError;
 pub use identity::{ClientIdentity, IdentityError};
 pub use records::{Commit, ExpiryFacts, Pinned, PutStats, SandboxRecord, StoreStatus};
-pub use routing::own_node::{OwnNode, OwnPut};
+pub use routing::own_node::{OwnNode, OwnReply};

@@ -5,7 +5,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use quinn::{Endpoint, TokioRuntime};
 use tidepool_basics::tasks;
 use tidepool_proto::cluster::NodeInfo;
-use tidepool_proto::{GroupId, NodeId};
+use tidepool_proto::{DomainId, GroupId, NodeId};
 use tidepool_store_client::{Client, ClientConfig, ClientIdentity, transport};
 use tidepool_store_raft::{MultiRaft, MultiRaftConfig, bootstrap};
 use tidepool_store_state_machine::ShardMap;
@@ -68,6 +68,8 @@ type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 /// A running node. End it with [`Node::shutdown`]: dropping it leaves its threads running.
 pub struct Node {
     context: Arc<NodeContext>,
+    api: Weak<Api>,
+    domain: DomainId,
     threads: Vec<JoinHandle<()>>,
     tasks: JoinSet<()>,
     endpoint: Endpoint,
@@ -174,13 +176,15 @@ impl Node {
         load_quarantined(&context)?;
         let revoked = context.revocations.reload(&context.db);
         revoked.map_err(|e| StoreError::Damaged(e.to_string()))?;
-        let (mut tasks, monitor) = spawn_tasks(&context, &cfg, copies, &endpoint, profile);
+        let (mut tasks, monitor, api) = spawn_tasks(&context, &cfg, copies, &endpoint, profile);
         tasks.spawn(renewal.run(context.clone()));
         tasks.spawn(issued::run(context.clone(), cfg.data_dir));
         let node = Node {
             tasks,
             monitor,
-            identity: issuer.issue(Role::Host(cfg.domain))?,
+            identity: issuer.issue(Role::Host(cfg.domain.clone()))?,
+            domain: cfg.domain,
+            api,
             issuer,
             context,
             threads: replication.threads,
@@ -280,7 +284,11 @@ impl Node {
     }
 
     pub fn own_bodies(&self) -> OwnBodies {
-        OwnBodies(Arc::downgrade(&self.context))
+        OwnBodies {
+            context: Arc::downgrade(&self.context),
+            api: self.api.clone(),
+            domain: self.domain.clone(),
+        }
     }
 
     pub fn stats(&self) -> NodeStats {
@@ -547,7 +555,7 @@ fn spawn_tasks(
     copies: Option<Arc<dyn PeerBodies>>,
     endpoint: &Endpoint,
     profile: NodeProfile,
-) -> (JoinSet<()>, NodeMonitor) {
+) -> (JoinSet<()>, NodeMonitor, Weak<Api>) {
     let copies = copies.unwrap_or_else(|| {
         Arc::new(ClusterBodies {
             peers: context.peers.clone(),
@@ -567,7 +575,8 @@ fn spawn_tasks(
         upkeep.clone(),
         auditor.clone(),
     );
-    let server = Arc::new(Server::new(api, context.clone()));
+    let api = Arc::new(api);
+    let server = Arc::new(Server::new(api.clone(), context.clone()));
     let mut tasks = JoinSet::new();
     tasks.spawn(server.run(endpoint.clone()));
     tasks.spawn(collector.run(gc_orders));
@@ -587,7 +596,11 @@ fn spawn_tasks(
     tasks.spawn(departed_groups::run(context.clone()));
     tasks.spawn(splits::run(context.clone()));
     tasks.spawn(events::keep_writing_own_events(context.clone()));
-    (tasks, NodeMonitor::new(context, &upkeep))
+    (
+        tasks,
+        NodeMonitor::new(context, &upkeep),
+        Arc::downgrade(&api),
+    )
 }
 
 /// Creates a client that asks this node first, and learns the other nodes from it.

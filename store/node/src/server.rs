@@ -36,7 +36,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Server {
-    api: Api,
+    api: Arc<Api>,
     context: Arc<NodeContext>,
     request_memory: RequestMemory,
     handshake_permits: Arc<Semaphore>,
@@ -45,7 +45,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    pub(crate) fn new(api: Api, context: Arc<NodeContext>) -> Self {
+    pub(crate) fn new(api: Arc<Api>, context: Arc<NodeContext>) -> Self {
         Self {
             api,
             context,

@@ -14,7 +14,7 @@ use tidepool_proto::{ChunkName, ErrorKind, GroupId, NodeId};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::route::{self, Route};
-use super::router::{Delivery, OnNotLeader, Outgoing, RELAYS, Router};
+use super::router::{Delivery, OnNotLeader, RELAYS, Router};
 use super::split::{Positions, SplitPin, SplitPut, SplitRequest, take_bodies};
 use super::topology::ClusterMap;
 use crate::connection::exchange::REPLY_TIMEOUT;
@@ -48,7 +48,11 @@ impl Router {
                 op => {
                     let map = self.map();
                     let route = map.map_or(Route::Any, |m| route::find_route(&op, m.shards));
-                    self.send(op, route, self.deadline()).await
+                    let deadline = self.deadline();
+                    match self.ask_own_node(&op, &[], route, deadline).await {
+                        Some(reply) => Ok(reply),
+                        None => self.send(op, route, deadline).await,
+                    }
                 }
             }
         })
@@ -74,17 +78,15 @@ impl Router {
         Ok(put.into_reply())
     }
 
-    /// Returns the reply if this is a put, and the own node leads its shards and has stored it.
-    /// After a failure, the request takes the usual way, which knows what each error means.
-    async fn put_to_own_node(
+    /// Returns the reply if the own node leads the shards of a turn's request, and has carried it
+    /// out. After a failure, the request takes the usual way, which knows what each error means.
+    async fn ask_own_node(
         &self,
-        outgoing: &Outgoing,
+        op: &request::Op,
+        bodies: &[Bytes],
         route: Route,
         deadline: Instant,
     ) -> Option<response::Op> {
-        let Some(request::Op::Put(put)) = &outgoing.request.op else {
-            return None;
-        };
         let own = self.own_node.get()?;
         let map = self.map()?;
         let limit = match route {
@@ -94,8 +96,14 @@ impl Router {
             }
             _ => return None,
         };
-        let stored = own.put(put.clone(), outgoing.bodies.clone());
-        timeout_at(limit, stored).await.ok()?
+        let reply = match op {
+            request::Op::Put(put) => own.put(put.clone(), bodies.to_vec()),
+            request::Op::Pin(_) | request::Op::Commit(_) | request::Op::EndSession(_) => {
+                own.answer(op.clone())
+            }
+            _ => return None,
+        };
+        timeout_at(limit, reply).await.ok()?
     }
 
     /// Sends the parts of a request until every name is answered.
@@ -119,7 +127,10 @@ impl Router {
             let sends = parts.into_iter().map(|(route, positions)| {
                 let part = request.part(&positions);
                 async move {
-                    if let Some(reply) = self.put_to_own_node(&part, route, deadline).await {
+                    if let Some(op) = &part.request.op
+                        && let Some(reply) =
+                            self.ask_own_node(op, &part.bodies, route, deadline).await
+                    {
                         return (positions, Ok(Delivery::Answered(reply)));
                     }
                     let sent = self.deliver(part, RELAYS, route, deadline, OnNotLeader::Return);

@@ -116,6 +116,22 @@ impl Api {
         })
     }
 
+    /// Carries out a request of a turn for the host in this process. `None` after any failure.
+    pub(crate) async fn answer_own_host(&self, scope: DomainScope, op: Op) -> Option<response::Op> {
+        let context = &self.context;
+        if context.driver.is_stuck() || splits::is_routed_without_splits(context, &op) {
+            return None;
+        }
+        context.counters.add_request();
+        let result = match op {
+            Op::Pin(r) => chunks::pin_chunks(context, r).await,
+            Op::EndSession(r) => chunks::end_session(context, &self.session_end_permits, r).await,
+            Op::Commit(r) => sandboxes::commit_turn(context, &self.guard, scope, r).await,
+            _ => return None,
+        };
+        result.ok()
+    }
+
     /// Asks the leader of a group in the place of a client that cannot reach it.
     async fn relay(
         &self,

@@ -54,8 +54,15 @@ pub enum ImagePart {
     Stored(Segment),
 }
 
-/// The parts of the images whose files are not whole, by their file names.
-pub type PartialImages = BTreeMap<Vec<u8>, Vec<ImagePart>>;
+/// An image whose file is not whole.
+pub struct PartialImage<'a> {
+    pub parts: Vec<ImagePart>,
+    /// Stands for the contents of the file.
+    pub contents: Option<&'a [u8]>,
+}
+
+/// The images whose files are not whole, by their file names.
+pub type PartialImages<'a> = BTreeMap<Vec<u8>, PartialImage<'a>>;
 
 /// Captures the image files in `dir`.
 ///
@@ -73,7 +80,7 @@ pub fn capture_dump(
 /// As [`capture_dump`], for files that lack stored pages. The tree has the whole images.
 pub fn capture_partial_dump(
     dir: &Path,
-    partial: &PartialImages,
+    partial: &PartialImages<'_>,
     key: &DomainKey,
     pages: &mut PageIndex,
     sink: &mut dyn ChunkSink,
@@ -137,13 +144,14 @@ fn pack_page_images(
     ctx: &mut CaptureContext<'_>,
     index: &mut TreeIndex,
     root: BorrowedFd<'_>,
-    partial: &PartialImages,
+    partial: &PartialImages<'_>,
     pages: &mut PageIndex,
 ) -> Result<(PackStats, BTreeMap<Vec<u8>, Recipe>), CaptureError> {
     let mut packer = PagePacker::new(ctx.key, pages);
     let mut images = Vec::new();
     for name in ctx.page_images.take().unwrap_or_default() {
-        images.push(pack_page_image(ctx, &mut packer, root, name)?);
+        let contents = partial.get(&name).and_then(|image| image.contents);
+        images.push(pack_page_image(ctx, &mut packer, root, name, contents)?);
     }
     let mut emit = emitter(ctx.sink);
     let (recipes, stats) = packer
@@ -152,7 +160,7 @@ fn pack_page_images(
     let mut whole = BTreeMap::new();
     for (image, mut recipe) in images.into_iter().zip(recipes) {
         let PackedImage { name, ino, meta } = image;
-        if let Some(parts) = partial.get(&name) {
+        if let Some(PartialImage { parts, .. }) = partial.get(&name) {
             recipe = complete_recipe(recipe, parts).ok_or_else(|| CaptureError::Changed {
                 path: display_path(&name),
             })?;
@@ -197,6 +205,7 @@ fn pack_page_image(
     packer: &mut PagePacker<'_>,
     root: BorrowedFd<'_>,
     name: Vec<u8>,
+    contents: Option<&[u8]>,
 ) -> Result<PackedImage, CaptureError> {
     let fd = sys::open_file(root, &name).map_err(|e| io_error("open", &name, e))?;
     let stat = sys::stat_fd(fd.as_fd()).map_err(|e| io_error("stat", &name, e))?;
@@ -205,12 +214,15 @@ fn pack_page_image(
     packer
         .begin_image(&mut emit)
         .map_err(|e| chunking_error(&name, e))?;
-    read_parts(fd.as_fd(), &stat, &mut ctx.read_buf, |part| match part {
-        FilePart::Hole { len } => packer.push_hole(len, &mut emit),
-        FilePart::Data { bytes, .. } => packer.push(bytes, &mut emit),
-    })
-    .map_err(|e| convert_read_error(&name, e))?;
-    ctx.read_bytes += stat.size;
+    let packed = match contents {
+        Some(bytes) => packer.push(bytes, &mut emit).map_err(ReadError::Consumer),
+        None => read_parts(fd.as_fd(), &stat, &mut ctx.read_buf, |part| match part {
+            FilePart::Hole { len } => packer.push_hole(len, &mut emit),
+            FilePart::Data { bytes, .. } => packer.push(bytes, &mut emit),
+        }),
+    };
+    packed.map_err(|e| convert_read_error(&name, e))?;
+    ctx.read_bytes += contents.map_or(stat.size, |bytes| bytes.len() as u64);
     ctx.read_files += 1;
     Ok(PackedImage {
         name,

@@ -82,7 +82,7 @@ mod userfault;
 pub mod vm;
 
 pub use checkpoint::{Delivery, LazyPlan, StoredImages};
-pub use checkpoint::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};
+pub use checkpoint::{DumpSerial, DumpedPages, PageBuffer, PagePart, PageSource, Reuse};
 pub use checkpoint::{EagerRestore, LargeMemory, LazyRestore, OpenPack, PageServerState};
 pub use checkpoint::{ImageEstimate, PreparedVolumes, use_wait_reader};
 pub use config::{

@@ -305,16 +305,10 @@ pub fn open_files(pid: i32) -> io::Result<Vec<HeldFile>> {
 }
 
 /// Finds the files on disks that a process holds though they have no name any more: their device
-/// and inode, with the bytes that they take.
-pub(crate) fn find_deleted_files(pid: i32) -> Vec<((u64, u64), u64)> {
+/// and inode, with the bytes that they take. It looks at the mappings and at the descriptors `fds`.
+pub(crate) fn find_deleted_files(pid: i32, fds: &[i32]) -> Vec<((u64, u64), u64)> {
     let is_deleted = |target: &[u8]| target.ends_with(b" (deleted)");
-    let open = fs::read_dir(format!("/proc/{pid}/fd"))
-        .into_iter()
-        .flatten();
-    let open = open.flatten().map(|entry| entry.path());
-    let open = open.filter(|at| {
-        fs::read_link(at).is_ok_and(|target| is_deleted(target.as_os_str().as_bytes()))
-    });
+    let open = (fds.iter()).map(|fd| PathBuf::from(format!("/proc/{pid}/fd/{fd}")));
     let maps = fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
     let mapped = maps.split(|b| *b == b'\n').filter_map(parse_mapping);
     let mapped = mapped.filter(|mapping| is_deleted(&mapping.path));
@@ -392,11 +386,12 @@ mod tests {
     fn deleted_file_is_found_with_the_space_that_it_takes() {
         // Not in the directory for temporary files, which may lie in memory.
         let mut file = tempfile::tempfile_in(".").expect("a file without a name");
-        let _again = file.try_clone().expect("a second descriptor");
+        let again = file.try_clone().expect("a second descriptor");
         std::io::Write::write_all(&mut file, &[1; 100_000]).expect("written");
         file.sync_all().expect("stored");
         let meta = file.metadata().expect("there");
-        let found = find_deleted_files(std::process::id() as i32);
+        let fds = [&file, &again].map(std::os::fd::AsRawFd::as_raw_fd);
+        let found = find_deleted_files(std::process::id() as i32, &fds);
         let mut same = found
             .iter()
             .filter(|(id, _)| *id == (meta.dev(), meta.ino()));

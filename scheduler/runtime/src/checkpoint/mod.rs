@@ -25,7 +25,7 @@ pub(crate) use memory::lazy::{
     fill_after, read_state as read_page_server_state, try_kernel as try_lazy_memory,
 };
 pub(crate) use memory::{CALL_NOTE, TrackedMemory, try_write_tracking};
-pub use memory::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};
+pub use memory::{DumpSerial, DumpedPages, PageBuffer, PagePart, PageSource, Reuse};
 pub(crate) use repairs::files::inotify_paths::list_watched_paths;
 pub(crate) use repairs::files::open_files::read_warning as read_identity_warning;
 pub use repairs::files::shared_volumes::PreparedVolumes;

@@ -10,6 +10,7 @@ use crate::config::TotalLimits;
 use crate::error::{Context, Result, SandboxError};
 use crate::mount_table::read_mount_table;
 use crate::processes::find_field;
+use std::collections::HashMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -34,6 +35,8 @@ pub struct Usage {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Cgroups {
     mounts: Vec<PathBuf>,
+    /// The mounts of version 1, by each of their options. Those name the controllers.
+    v1_by_option: HashMap<String, PathBuf>,
     freezer_v1: Option<PathBuf>,
     v2: Option<PathBuf>,
 }
@@ -48,15 +51,28 @@ impl Cgroups {
         let mut found = Self::default();
         for mount in choose_cgroup_mounts(table) {
             let point = mount.path();
-            let mut options = mount.super_options.split(|byte| *byte == b',');
             if mount.kind == b"cgroup2" {
                 found.v2 = Some(point.clone());
-            } else if options.any(|option| option == b"freezer") {
-                found.freezer_v1 = Some(point.clone());
+            } else {
+                let options = String::from_utf8_lossy(mount.super_options);
+                let options = options.split(',').map(|own| (own.into(), point.clone()));
+                found.v1_by_option.extend(options);
             }
             found.mounts.push(point);
         }
+        found.freezer_v1 = found.v1_by_option.get("freezer").cloned();
         found
+    }
+
+    /// Lists the paths that a file of a controller can have, such as `memory.stat`.
+    fn list_paths(&self, cgroup: &str, file: &str) -> impl Iterator<Item = PathBuf> {
+        let controller = file.split('.').next().unwrap_or(file);
+        let mounts = self
+            .v1_by_option
+            .get(controller)
+            .into_iter()
+            .chain(&self.v2);
+        mounts.map(move |mount| mount.join(cgroup).join(file))
     }
 
     /// Returns the existing directories of a cgroup, one for each hierarchy.
@@ -219,8 +235,8 @@ impl Cgroups {
 
     /// Reads the number after `label` in a file of any hierarchy.
     fn read_number(&self, cgroup: &str, file: &str, label: &str) -> Option<u64> {
-        self.mounts.iter().find_map(|mount| {
-            let text = fs::read_to_string(mount.join(cgroup).join(file)).ok()?;
+        self.list_paths(cgroup, file).find_map(|path| {
+            let text = fs::read_to_string(path).ok()?;
             let number = text.lines().find_map(|line| line.strip_prefix(label))?;
             number.trim().parse().ok()
         })
@@ -299,13 +315,10 @@ impl Cgroups {
 
     /// Writes values to files of a cgroup, in order. Skips the files that this kernel lacks.
     fn write_settings(&self, cgroup: &str, settings: &[(&str, &str)]) -> Result<()> {
-        for dir in self.find_dirs(cgroup) {
-            for (file, value) in settings {
-                let file = dir.join(file);
-                if file.exists() {
-                    fs::write(&file, value)
-                        .context(|| format!("cannot write {value} to {}", file.display()))?;
-                }
+        for (file, value) in settings {
+            for file in self.list_paths(cgroup, file).filter(|path| path.exists()) {
+                fs::write(&file, value)
+                    .context(|| format!("cannot write {value} to {}", file.display()))?;
             }
         }
         Ok(())
@@ -365,27 +378,13 @@ impl Cgroups {
     /// Sets a cgroup's share of busy processors, in percent of the default.
     pub(crate) fn set_weight(&self, cgroup: &str, percent: u32) -> Result<()> {
         // The default is 1024 in version 1, and 100 in version 2.
-        for (file, weight) in [
-            ("cpu.shares", percent * 1024 / 100),
-            ("cpu.weight", percent),
-        ] {
-            for dir in self.find_dirs(cgroup) {
-                let file = dir.join(file);
-                if file.exists() {
-                    fs::write(&file, weight.to_string())
-                        .context(|| format!("cannot write {weight} to {}", file.display()))?;
-                }
-            }
-        }
-        Ok(())
+        let (shares, weight) = ((percent * 1024 / 100).to_string(), percent.to_string());
+        self.write_settings(cgroup, &[("cpu.shares", &shares), ("cpu.weight", &weight)])
     }
 
     /// Reads the memory of a cgroup that belongs to memory-backed files and shared memory.
     pub(crate) fn read_shared_memory(&self, cgroup: &str) -> Option<u64> {
-        let dirs = self.find_dirs(cgroup);
-        let mut stats = dirs
-            .iter()
-            .map(|dir| fs::read_to_string(dir.join("memory.stat")));
+        let mut stats = (self.list_paths(cgroup, "memory.stat")).map(fs::read_to_string);
         let stat = stats.find_map(io::Result::ok)?;
         // Version 1 has the sum with all cgroups below under another name.
         let shared = find_field(&stat, "total_shmem ").or_else(|| find_field(&stat, "shmem "));
@@ -658,6 +657,7 @@ mod tests {
             fs::write(cgroup.join(file), text).expect("written");
         }
         let pure = Cgroups {
+            v1_by_option: HashMap::new(),
             mounts: vec![dir.path().into()],
             freezer_v1: None,
             v2: Some(dir.path().into()),

@@ -11,10 +11,14 @@ use crate::files::{read_json, write_atomically};
 use crate::mount_table::remove_tree;
 use crate::network::hub::locate_spoke;
 use crate::resources::id_range::IdRange;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 const MAX_RECORD_BYTES: u64 = 1024 * 1024;
@@ -139,12 +143,18 @@ impl Record {
 #[derive(Debug, Clone)]
 pub(crate) struct Records {
     run_dir: PathBuf,
+    /// A turn asks for its record a dozen times.
+    parsed: Arc<Mutex<HashMap<SandboxName, (FileVersion, Record)>>>,
 }
+
+/// The inode of a file, and the seconds and nanoseconds of its last change.
+type FileVersion = (u64, i64, i64);
 
 impl Records {
     pub(crate) fn open(run_dir: &Path) -> Result<Self> {
         let this = Self {
             run_dir: run_dir.to_owned(),
+            parsed: Arc::default(),
         };
         let dir = this.sandboxes();
         fs::create_dir_all(&dir).context(|| format!("cannot create {}", dir.display()))?;
@@ -176,18 +186,30 @@ impl Records {
     pub(crate) fn save(&self, record: &Record) -> Result<()> {
         let path = self.dir(&record.name).join("record.json");
         let json = serde_json::to_vec(record).context(|| "cannot encode a record".into())?;
-        write_atomically(&path, &json)
+        let written = write_atomically(&path, &json);
+        self.parsed.lock().remove(&record.name);
+        written
     }
 
     /// Reads the record of a sandbox. Fails with [`SandboxError::NotFound`] only if there is none.
     pub(crate) fn get(&self, name: &SandboxName) -> Result<Record> {
         let path = self.dir(name).join("record.json");
-        match fs::metadata(&path) {
+        let version = match fs::metadata(&path) {
+            Ok(file) => (file.ino(), file.ctime(), file.ctime_nsec()),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                Err(SandboxError::NotFound(name.to_string()))
+                self.parsed.lock().remove(name);
+                return Err(SandboxError::NotFound(name.to_string()));
             }
-            _ => read_json(&path, MAX_RECORD_BYTES),
+            Err(_) => return read_json(&path, MAX_RECORD_BYTES),
+        };
+        // The lock stays, so that a save or a removal meanwhile forgets this reading.
+        let mut parsed = self.parsed.lock();
+        if let Some((_, record)) = parsed.get(name).filter(|(known, _)| *known == version) {
+            return Ok(record.clone());
         }
+        let record: Record = read_json(&path, MAX_RECORD_BYTES)?;
+        parsed.insert(name.clone(), (version, record.clone()));
+        Ok(record)
     }
 
     /// Lists the names of all sandboxes.
@@ -209,7 +231,9 @@ impl Records {
 
     /// Removes the directory of a sandbox, its record included.
     pub(crate) fn remove(&self, name: &SandboxName) -> Result<()> {
-        remove_tree(&self.dir(name))
+        let removed = remove_tree(&self.dir(name));
+        self.parsed.lock().remove(name);
+        removed
     }
 }
 

@@ -28,7 +28,8 @@ fn complete_images(dir: &Path, dumped: &DumpedPages, last: &PageImages) -> (Page
     let (mut images, mut read_bytes) = (PageImages::new(), 0);
     for (id, parts) in &dumped.images {
         let path = dir.join(format!("pages-{id}.img"));
-        let file = fs::read(&path).expect("a file");
+        let mut file = fs::read(&path).expect("a file");
+        file.extend(dumped.buffer.find_image(*id).unwrap_or_default());
         let (mut rest, mut whole) = (file.as_slice(), Vec::new());
         for &PagePart { len, source } in parts {
             whole.extend_from_slice(match source {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tidepool_fs::ChunkSink;
 use tidepool_fs::dump::{
-    CapturedDump, ImagePart, PartialImages, capture_partial_dump, capture_shared_file,
+    CapturedDump, ImagePart, PartialImage, PartialImages, capture_partial_dump, capture_shared_file,
 };
 use tidepool_proto::recipe::{Recipe, Segment};
 use tidepool_proto::{ChunkName, DomainKey, TreeId};
@@ -98,7 +98,8 @@ impl SandboxPages {
             let parts = self.resolve_parts(parts).ok_or_else(|| {
                 HostError::failed("process images refer to pages that the last dump lacks")
             })?;
-            partial.insert(name_image(*image), parts);
+            let contents = dump.pages.buffer.find_image(*image);
+            partial.insert(name_image(*image), PartialImage { parts, contents });
         }
         for pack in self.restored.take().iter().flat_map(|packs| packs.iter()) {
             self.index.insert_pack(pack);
@@ -113,7 +114,7 @@ impl SandboxPages {
         dump: &Dump,
         key: &DomainKey,
         sink: &mut dyn ChunkSink,
-    ) -> Result<(Vec<u8>, Vec<ImagePart>)> {
+    ) -> Result<(Vec<u8>, PartialImage<'static>)> {
         let (name, file) = dump.add_empty_init()?;
         let metadata = file.metadata().context("reading init")?;
         let id = (metadata.dev(), metadata.ino());
@@ -123,7 +124,8 @@ impl SandboxPages {
                 .map_err(|e| HostError::failed(format!("chunking init: {}", chain(&e))))?,
         };
         let segments = self.init.insert((id, recipe)).1.segments.iter().copied();
-        Ok((name.into(), segments.map(ImagePart::Stored).collect()))
+        let (parts, contents) = (segments.map(ImagePart::Stored).collect(), None);
+        Ok((name.into(), PartialImage { parts, contents }))
     }
 
     fn resolve_parts(&self, parts: &[PagePart]) -> Option<Vec<ImagePart>> {

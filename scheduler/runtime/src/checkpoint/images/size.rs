@@ -34,7 +34,7 @@ pub(crate) fn estimate_images(
     let own: u64 = threads.iter().map(|pid| read_own_memory(*pid)).sum();
     let shared = cgroups.read_shared_memory(cgroup).unwrap_or_default();
     let held_bytes = match counts_held {
-        true => count_held_bytes(&pids, &threads),
+        true => count_held_bytes(&pids),
         false => 0,
     };
     let descriptions = pids.len() as u64 * PROCESS_BYTES + SANDBOX_BYTES;
@@ -42,11 +42,19 @@ pub(crate) fn estimate_images(
     Ok(ImageEstimate { bytes, held_bytes })
 }
 
-fn count_held_bytes(pids: &[i32], threads: &[i32]) -> u64 {
+fn count_held_bytes(pids: &[i32]) -> u64 {
+    // Without init, there is no dump.
+    let Ok(sandbox) = FrozenSandbox::read(pids) else {
+        return 0;
+    };
+    let find_deleted = |(pid, host_pid): (&i32, &i32)| {
+        let open = sandbox.deleted.iter().filter(|open| open.pid == *pid);
+        find_deleted_files(*host_pid, &Vec::from_iter(open.map(|open| open.fd)))
+    };
     // CRIU copies deleted files that are still open, each once.
-    let deleted = BTreeMap::from_iter(threads.iter().flat_map(|pid| find_deleted_files(*pid)));
+    let deleted = BTreeMap::from_iter(sandbox.pids.iter().flat_map(find_deleted));
     // The sandbox may run, and close a socket meanwhile.
-    let queued = FrozenSandbox::read(pids).and_then(|sandbox| count_queued_bytes(&sandbox));
+    let queued = count_queued_bytes(&sandbox);
     deleted.values().sum::<u64>() + queued.unwrap_or_default()
 }
 

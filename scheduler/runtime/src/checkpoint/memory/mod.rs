@@ -9,6 +9,7 @@ mod comparison;
 pub(crate) mod kernel;
 mod layout;
 pub(crate) mod lazy;
+mod page_buffer;
 mod page_copy;
 mod page_images;
 mod sandbox;
@@ -18,6 +19,7 @@ mod workers;
 
 pub(crate) use kernel::try_write_tracking;
 pub use layout::{PagePart, PageSource};
+pub use page_buffer::PageBuffer;
 pub(crate) use sandbox::TrackedMemory;
 pub use sandbox::{DumpSerial, DumpedPages, Reuse};
 pub(crate) use trackers::CALL_NOTE;

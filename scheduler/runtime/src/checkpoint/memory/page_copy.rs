@@ -1,4 +1,4 @@
-//! Copies pages of a frozen process into the file of its image: all, or only the changed ones.
+//! Copies pages of a frozen process into the file of its image or a buffer: all, or only the changed ones.
 
 use super::comparison::{PrintedRun, ReadPrints, compare_pages};
 use super::kernel::AddressSpace;
@@ -73,6 +73,23 @@ pub(super) fn copy_changed_pages(
     Ok(all)
 }
 
+/// Reads ranges into `room`, which has their length. With a comparison, only the changed pages
+/// stay. Returns the number of the bytes that stay.
+pub(super) fn read_pages_into(
+    space: &AddressSpace,
+    ranges: &[Range<u64>],
+    room: &mut [u8],
+    comparison: Option<&Comparison<'_>>,
+) -> io::Result<(usize, Option<Compared>)> {
+    let Some(comparison) = comparison else {
+        read_ranges(ranges, room, |at, part| space.read(at, part))?;
+        return Ok((room.len(), None));
+    };
+    read_ranges(ranges, room, |at, part| space.read_quickly(at, part))?;
+    let (changed, compared) = comparison.keep_changed(ranges, room);
+    Ok((changed.len(), Some(compared)))
+}
+
 impl Comparison<'_> {
     /// Moves the changed pages of a batch to its start, and returns them.
     fn keep_changed<'a>(&self, batch: &[Range<u64>], pages: &'a mut [u8]) -> (&'a [u8], Compared) {
@@ -117,14 +134,22 @@ fn read_batch<'a>(
     if buffer.len() < len {
         *buffer = vec![0; len];
     }
-    let mut free = &mut buffer[..];
-    for range in batch {
+    read_ranges(batch, buffer, read)?;
+    Ok(&mut buffer[..len])
+}
+
+fn read_ranges(
+    ranges: &[Range<u64>],
+    mut free: &mut [u8],
+    read: impl Fn(u64, &mut [u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    for range in ranges {
         let (part, rest) = free.split_at_mut(count_bytes(range));
         let explain = |e| io::Error::other(format!("at {:#x}: {e}", range.start));
         read(range.start, part).map_err(explain)?;
         free = rest;
     }
-    Ok(&mut buffer[..len])
+    Ok(())
 }
 
 /// Groups ranges so that all groups but the last have exactly [`BATCH_BYTES`].

@@ -5,7 +5,8 @@ use super::comparison::{PrintedRun, describe_dump, describe_packs};
 use super::kernel::{AddressSpace, OwnPages, Tracker};
 use super::layout::{Known, ListedPages, PagePart, PageSource, Run, StoredRun};
 use super::layout::{has_address, list_parts, plan_area, replace_read_runs};
-use super::page_copy::{Comparison, copy_changed_pages, copy_pages};
+use super::page_buffer::PageBuffer;
+use super::page_copy::{Comparison, copy_changed_pages, copy_pages, read_pages_into};
 use super::page_images::{Area, PageImages};
 use super::sandbox_prints::{SandboxPrints, WrittenPages};
 use super::trackers::create_trackers;
@@ -54,6 +55,8 @@ pub struct DumpedPages {
     /// The parts of `pages-N.img`, by N. Its file has only those of [`PageSource::Read`]. The files
     /// of other numbers are whole.
     pub images: BTreeMap<u32, Vec<PagePart>>,
+    /// Stands for the files of some of those images. With [`Reuse::Nothing`], it has none.
+    pub buffer: PageBuffer,
 }
 
 /// The pages of a sandbox that its page server knows.
@@ -106,6 +109,7 @@ impl DumpedPages {
         Self {
             serial: DumpSerial(NEXT.fetch_add(1, Ordering::Relaxed)),
             images: BTreeMap::new(),
+            buffer: PageBuffer::default(),
         }
     }
 }
@@ -149,7 +153,8 @@ impl TrackedMemory {
                 stored: &stored,
             };
             let listed: Vec<Run> = listed.iter().map(|run| run.to_run(reuse)).collect();
-            let completed = process.complete(target, &listed, &comparison);
+            let buffer = (reuse != Reuse::Nothing).then_some(&mut dumped.buffer);
+            let completed = process.complete(target, &listed, &comparison, buffer);
             let (parts, history) = completed.map_err(|e| {
                 io::Error::other(format!("cannot save the memory of process {pid}: {e}"))
             })?;
@@ -299,19 +304,35 @@ impl Process {
         target: &CriuTarget,
         listed: &[Run],
         comparison: &Comparison<'_>,
+        buffer: Option<&mut PageBuffer>,
     ) -> io::Result<(Vec<PagePart>, History)> {
         let space = AddressSpace::open(self.host_pid)?;
         let has_tracking = target.shortcuts.is_on(Shortcut::WriteTracking);
         let mut areas = self.plan_areas(&space, listed, has_tracking)?;
         let to_read = areas.iter().flatten();
         let to_read = to_read.filter(|run| run.source == PageSource::Read);
-        let to_read = to_read.map(|run| run.range.clone());
+        let to_read = Vec::from_iter(to_read.map(|run| run.range.clone()));
+        let len = to_read.iter().map(|range| range.end - range.start).sum();
         let file = self.images.create_file(&target.images)?;
-        let mut prints = Vec::new();
-        if has_tracking && comparison.stored.is_empty() {
-            copy_pages(&space, to_read, &file)?;
+        let comparison = (!has_tracking || !comparison.stored.is_empty()).then_some(comparison);
+        let (mut compared, mut prints) = (None, Vec::new());
+        if let Some(buffer) = buffer.filter(|buffer| buffer.has_room(len)) {
+            buffer.add_image(self.images.id, len as usize, |room| {
+                let kept;
+                (kept, compared) = read_pages_into(&space, &to_read, room, comparison)?;
+                Ok(kept)
+            })?;
+        } else if let Some(comparison) = comparison {
+            compared = Some(copy_changed_pages(
+                &space,
+                to_read.into_iter(),
+                &file,
+                comparison,
+            )?);
         } else {
-            let compared = copy_changed_pages(&space, to_read, &file, comparison)?;
+            copy_pages(&space, to_read.into_iter(), &file)?;
+        }
+        if let Some(compared) = compared {
             for runs in &mut areas {
                 *runs = replace_read_runs(runs, &compared.runs);
             }

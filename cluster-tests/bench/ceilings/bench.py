@@ -25,10 +25,10 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from machine import BenchError
-from named_parts import build_parser, report_parts
-from options import choose_programs, find_directory
-
+from benches import OPS
+from benches.machine import BenchError
+from benches.named_parts import build_parser, report_parts
+from benches.options import choose_programs, find_directory
 from data import measure_data
 from large_host import measure_crowd, measure_slots
 from launcher import isolate_network
@@ -36,7 +36,6 @@ from stages import Stage, open_stage
 from turns import measure_turns
 from waits import count_creation_syncs, count_silent_reads, measure_quota, start_slow_cluster
 
-OPS = Path(__file__).resolve().parents[3] / "ops"
 BASELINE = "9e7b7274"
 PARTS = ["crowd", "slots", "syncs", "reads", "data", "turns"]
 # Each option with its default and its meaning.

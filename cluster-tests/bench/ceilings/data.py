@@ -6,8 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from machine import flush_disk
-
+from benches.machine import flush_disk
 from stages import IMAGE, Stage
 
 # The threads of a store node that more cores do not multiply.

@@ -12,9 +12,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from api import Api
-from machine import run
-
+from benches.api import Api
+from benches.machine import run
 from stages import IMAGE, START_SLEEPER, Stage, list_names, run_together
 
 ROUNDS = 3

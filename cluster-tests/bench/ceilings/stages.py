@@ -9,9 +9,8 @@ from pathlib import Path
 from typing import TypeVar
 from unittest.mock import patch
 
-from api import Api
-from daemons import choose_address, count_copies, remove_sandboxes, run_daemon, start_host
-
+from benches.api import Api
+from benches.daemons import choose_address, count_copies, remove_sandboxes, run_daemon, start_host
 from launcher import remove_directory, wait_until
 
 Item = TypeVar("Item")

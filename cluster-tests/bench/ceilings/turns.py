@@ -5,15 +5,13 @@ import threading
 import time
 from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from pathlib import Path
 
-from api import Api
-from idle_part import PROGRAMS
-
+from benches import SMALL_AGENT
+from benches.api import Api
+from benches.programs import PROGRAMS
 from data import read_machine_cpu_s
 from stages import IMAGE, Stage
 
-AGENT = Path(__file__).parents[1] / "crab/agent.py"
 # The first dumps read all pages.
 WARM_UP_TURNS = 3
 THINKING_S = 0.1
@@ -59,7 +57,7 @@ def measure_agent(api: Api, turns: int) -> float:
         urls = {"openai": f"http://127.0.0.1:{model.server_port}"}
         api.create("agent", IMAGE, agent="other", model_urls=urls)
         start = 'exec python3 -c "$0" "$OPENAI_BASE_URL"'
-        api.exec("agent", "sh", "-c", start, AGENT.read_text())
+        api.exec("agent", "sh", "-c", start, SMALL_AGENT)
         model.shutdown()
     api.check_processes_saved("agent")
     api.forget("agent")

@@ -7,9 +7,8 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from api import Api
-from machine import now_ms, run
-
+from benches.api import Api
+from benches.machine import now_ms, run
 from stages import IMAGE, Stage, list_names, run_together
 
 WRITERS = 8

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from benches.machine import BenchError, now_ms, run
 from launcher import wait_until
-from machine import BenchError, now_ms, run
 from workload import BINARY, Heap
 
 

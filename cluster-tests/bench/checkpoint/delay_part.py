@@ -8,10 +8,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from api import Api
-from daemons import PORTS, choose_address, count_copies, run_daemon, start_host
+from benches.api import Api
+from benches.daemons import PORTS, choose_address, count_copies, run_daemon, start_host
+from benches.machine import BenchError, now_ms
 from launcher import wait_until
-from machine import BenchError, now_ms
 from part import QUICK_ROUNDS_FACTOR, SAVE_READS_S, Part
 from relay import FAR_ADDRESS, Relay, run_relay
 from workload import IMAGE, Heap, Server

@@ -8,10 +8,10 @@ import time
 from io import BytesIO
 from pathlib import Path
 
-from api import Api
 from baseline import Container
-from daemons import SeparateStore
-from machine import BenchError, flush_disk, now_ms, run, time_command
+from benches.api import Api
+from benches.daemons import SeparateStore
+from benches.machine import BenchError, flush_disk, now_ms, run, time_command
 from part import Part
 from workload import BINARY, IMAGE
 

@@ -4,9 +4,9 @@ import json
 from pathlib import Path
 from typing import Any
 
-from api import Api
-from daemons import run_host
-from machine import BenchError, flush_disk, now_ms
+from benches.api import Api
+from benches.daemons import run_host
+from benches.machine import BenchError, flush_disk, now_ms
 from part import Part
 
 SHOP = Path(__file__).resolve().parents[2] / "tests/groups"

@@ -103,15 +103,16 @@ import ready_part
 import untouched_part
 import volume_part
 import workspace_part
+from benches import OPS
+from benches.machine import BenchError, now_ms, read_huge_pages, run, say, set_huge_pages
+from benches.options import choose_from, choose_programs, find_directory
+from benches.programs import PROGRAMS
 from figures import Figures
-from idle_part import PROGRAMS, measure_idle_turns
+from idle_part import measure_idle_turns
 from launcher import isolate_network, remove_directory
-from machine import BenchError, now_ms, read_huge_pages, run, say, set_huge_pages
-from options import choose_from, choose_programs, find_directory
 from part import QUICK_ROUNDS_FACTOR, Part
 from workload import build_root
 
-OPS = Path(__file__).resolve().parents[3] / "ops"
 EARLIER_RELEASE = "b337477"
 PARTS = ["small", "1gib", "durable", "fork", "forks", "create", "image", "upload", "idle"]
 PARTS += ["untouched", "workspace", "group", "delay", "ready"]

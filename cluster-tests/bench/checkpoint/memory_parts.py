@@ -2,10 +2,10 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-from api import Api, Turn, require_cold
 from baseline import Container, run_container
-from daemons import run_cluster
-from machine import BenchError, flush_disk, now_ms, read_held_memory, read_sandbox_memory
+from benches.api import Api, Turn, require_cold
+from benches.daemons import run_cluster
+from benches.machine import BenchError, flush_disk, now_ms, read_held_memory, read_sandbox_memory
 from part import Part
 from workload import IMAGE, PAGE_BYTES, Heap, Server, measure_durable_ms
 

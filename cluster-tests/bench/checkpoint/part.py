@@ -5,11 +5,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from api import Api
-from daemons import run_host
+from benches.api import Api
+from benches.daemons import run_host
+from benches.machine import flush_disk
 from figures import Figures
 from launcher import wait_until
-from machine import flush_disk
 from workload import IMAGE
 
 # Parts that take milliseconds vary more, and can afford more rounds.

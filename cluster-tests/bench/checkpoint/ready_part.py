@@ -1,6 +1,6 @@
 """The part that returns to one checkpoint again and again, by forks and by rollbacks."""
 
-from machine import BenchError, now_ms
+from benches.machine import BenchError, now_ms
 from part import Part
 from workload import Heap, Server
 

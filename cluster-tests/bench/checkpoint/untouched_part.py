@@ -5,10 +5,11 @@ from collections import Counter
 from pathlib import Path
 from statistics import mean, median
 
-from api import Api, Turn
-from daemons import run_host
-from idle_part import PROGRAMS, THINKING_S, start_program
-from machine import flush_disk
+from benches.api import Api, Turn
+from benches.daemons import run_host
+from benches.machine import flush_disk
+from benches.programs import PROGRAMS, start_program
+from idle_part import THINKING_S
 from part import Part
 
 SERVERS = ["postgres", "vite", "chromium"]

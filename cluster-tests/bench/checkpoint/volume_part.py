@@ -5,8 +5,8 @@ import random
 import tarfile
 from dataclasses import dataclass
 
-from api import Api
-from machine import BenchError, flush_disk, now_ms
+from benches.api import Api
+from benches.machine import BenchError, flush_disk, now_ms
 from part import Part
 from workload import BINARY, IMAGE
 

@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from api import Api, Turn
-from machine import BenchError, run
+from benches.api import Api, Turn
+from benches.machine import BenchError, run
 
 BINARY = "/workload"
 IMAGE = "workload"

@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from api import Api, Turn, require_cold
-from daemons import SeparateStore
-from machine import BenchError, flush_disk, now_ms, sum_counters
+from benches.api import Api, Turn, require_cold
+from benches.daemons import SeparateStore
+from benches.machine import BenchError, flush_disk, now_ms, sum_counters
 from part import SAVE_READS_S, Part
 
 FILES = 50_000

@@ -18,10 +18,10 @@ import tempfile
 from http.client import HTTPException
 from pathlib import Path
 
-from cluster import run_all
-from machine import BenchError, say
-from options import choose_programs, find_directory
-
+from benches import OPS
+from benches.cluster import run_all
+from benches.machine import BenchError, say
+from benches.options import choose_programs, find_directory
 from launcher import remove_directory
 from runs import CHECKPOINTING, IMAGE, OUTSIDE, PLAIN, Run
 from summaries import (
@@ -33,7 +33,7 @@ from summaries import (
     summarize_turns,
 )
 from waves import AT_ONCE, Bench, OneHost
-from workload import OPS, prepare_tasks
+from workload import prepare_tasks
 
 # The mode `recovery` has a model that takes about 0.5 s.
 FAST_SCALE = 1 / 12

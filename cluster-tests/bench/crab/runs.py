@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
-from api import Api
-from machine import BenchError, now_ms
-
+from benches import SMALL_AGENT
+from benches.api import Api
+from benches.machine import BenchError, now_ms
 from outside import PRIVATE, Handler
 from sandbox_pids import list_sandbox_pids
 from workload import Task
@@ -22,7 +22,6 @@ from workload import Task
 T = TypeVar("T")
 
 IMAGE = "base"
-AGENT = Path(__file__).with_name("agent.py").read_text()
 HISTORY = "/history.json"
 # These take no checkpoint. `fault_free` also has no crash.
 PLAIN = ["fault_free", "restart", "chat_only"]
@@ -176,7 +175,7 @@ class Run:
             self.hosts.ask(lambda api: api.exec(self.sandbox, *write))
 
     def _run_agent(self) -> float:
-        argv = ["python3", "-c", AGENT, f"http://{PRIVATE}/model/{self.name}"]
+        argv = ["python3", "-c", SMALL_AGENT, f"http://{PRIVATE}/model/{self.name}"]
         argv += [HISTORY] if self.strategy in ("chat_only", "files_only") else []
         options: dict[str, object] = {"key": "agent"}
         if self.strategy == "files_only":

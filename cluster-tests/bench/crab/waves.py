@@ -9,11 +9,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
-from api import Api
-from cluster import Cluster, run_all, run_cluster
-from daemons import run_host
-from machine import say
-
+from benches.api import Api
+from benches.cluster import Cluster, run_all, run_cluster
+from benches.daemons import run_host
+from benches.machine import say
 from launcher import wait_until
 from outside import Handler, Outside
 from runs import IMAGE, Hosts, Run

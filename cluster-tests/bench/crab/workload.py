@@ -10,9 +10,9 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from machine import BenchError
+from benches import OPS
+from benches.machine import BenchError
 
-OPS = Path(__file__).resolve().parents[3] / "ops"
 CACHE = Path(os.environ.get("TIDEPOOL_CACHE") or Path.home() / ".cache/tidepool")
 LATENCIES_S = (2, 10)
 PYTEST = "python3 -m pytest -q -p no:cacheprovider"

@@ -100,12 +100,11 @@ from contextlib import ExitStack
 from http.client import HTTPException
 from pathlib import Path
 
-from machine import BenchError, say
-from options import choose_from, choose_programs, find_directory
-
+from benches.cluster import Cluster, run_cluster
+from benches.machine import BenchError, say
+from benches.options import choose_from, choose_programs, find_directory
 from builds import EARLIER_RELEASE, OPS, choose_builds
 from bursts import measure_bursts
-from cluster import Cluster, run_cluster
 from costs import measure_cost, measure_network
 from cpu_time import CountedCluster
 from episodes import find_interpreter, measure_episodes, measure_needless

@@ -4,9 +4,9 @@ import os
 import subprocess
 from pathlib import Path
 
-from machine import run
+from benches import OPS
+from benches.machine import run
 
-OPS = Path(__file__).resolve().parents[3] / "ops"
 EARLIER_RELEASE = "38eb4a7d"
 
 

@@ -10,9 +10,8 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
-from machine import BenchError, say
-
-from cluster import Cluster, run_all
+from benches.cluster import Cluster, run_all
+from benches.machine import BenchError, say
 from faults import keep_stopped
 from memory import create_burst, measure_spread, start_workers
 

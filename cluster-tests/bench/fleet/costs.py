@@ -5,9 +5,8 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from machine import BenchError, say
-
-from cluster import run_all
+from benches.cluster import run_all
+from benches.machine import BenchError, say
 from cpu_time import CountedCluster
 from storms import Figures, divide_population
 

@@ -9,9 +9,8 @@ import os
 import struct
 from concurrent.futures import ThreadPoolExecutor
 
-from machine import BenchError
-
-from cluster import Cluster
+from benches.cluster import Cluster
+from benches.machine import BenchError
 
 # These numbers are those of x86-64 and of perf_event_open(2).
 SYS_PERF_EVENT_OPEN = 298

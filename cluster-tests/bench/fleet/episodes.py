@@ -18,9 +18,8 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
 
-from machine import BenchError, run, say
-
-from cluster import IMAGE, run_cluster
+from benches.cluster import IMAGE, run_cluster
+from benches.machine import BenchError, run, say
 from drawn_episodes import draw_episode
 from faults import FAILOVERS, Fault, FaultyCluster, strike
 from outside_servers import serve_outside

@@ -12,9 +12,8 @@ from dataclasses import dataclass
 from http.client import HTTPException
 from pathlib import Path
 
-from machine import BenchError, run, say
-
-from cluster import Cluster, run_all
+from benches.cluster import Cluster, run_all
+from benches.machine import BenchError, run, say
 from launcher import wait_until
 
 # A host loses its sandboxes within this time.

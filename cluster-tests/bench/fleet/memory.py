@@ -3,9 +3,8 @@
 import shlex
 from collections import Counter
 
-from machine import BenchError, say
-
-from cluster import Cluster, run_all
+from benches.cluster import Cluster, run_all
+from benches.machine import BenchError, say
 
 MIB = 1 << 20
 FULL = 0.8

@@ -9,8 +9,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
-from machine import run
-
+from benches.machine import run
 from launcher import isolate_network
 
 OUTSIDE_ADDRESS, OUTSIDE_PORT, MODEL_PORT = "192.0.2.254", 5000, 8000

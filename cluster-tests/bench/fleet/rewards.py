@@ -13,9 +13,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from machine import BenchError, run, say
-
-from cluster import Cluster, run_all
+from benches.cluster import Cluster, run_all
+from benches.machine import BenchError, run, say
 
 AT_ONCE = 24
 # A server counts its requests in memory. Each action asks it, and appends the number to a file.

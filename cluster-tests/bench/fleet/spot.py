@@ -13,9 +13,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
-from machine import BenchError, say
-
-from cluster import Cluster, run_all
+from benches.cluster import Cluster, run_all
+from benches.machine import BenchError, say
 from launcher import wait_until
 from memory import grow_worker, start_workers
 from rewards import SOLUTION, STEPS, try_step

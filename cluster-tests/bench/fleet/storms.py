@@ -5,9 +5,8 @@ import statistics
 import time
 from pathlib import Path
 
-from machine import BenchError
-
-from cluster import Cluster, run_all
+from benches.cluster import Cluster, run_all
+from benches.machine import BenchError
 
 Figures = dict[str, float]
 # The smaller population is this part of the larger one: 60 of 480.

@@ -4,8 +4,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
-from machine import BenchError, say
-
+from benches.machine import BenchError, say
 from faults import FAILOVERS, KINDS, Fault
 from plans import Episode
 

@@ -5,8 +5,7 @@ import statistics
 import time
 from collections.abc import Callable
 
-from machine import say
-
+from benches.machine import say
 from counters import ReceivedBytes, read_cpu_s
 from sites import IMAGE, Site, run_episode
 

@@ -38,17 +38,16 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from machine import BenchError, say
-from named_parts import build_parser, report_parts
-from options import choose_programs
-
 from ages import measure_idle, measure_requests
+from benches import OPS
+from benches.machine import BenchError, say
+from benches.named_parts import build_parser, report_parts
+from benches.options import choose_programs
 from heap import measure_heaps
 from images import MIB, measure_failures, measure_fetches
 from launcher import isolate_network, remove_directory
 from sites import Site
 
-OPS = Path(__file__).resolve().parents[3] / "ops"
 PARTS = ["ages", "heap", "fetches", "disk"]
 YOUTH = 100
 # Each option with its default and its meaning.

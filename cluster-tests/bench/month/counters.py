@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from machine import BenchError, run
+from benches.machine import BenchError, run
 
 TABLES = itertools.count()
 

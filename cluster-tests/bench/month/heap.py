@@ -4,8 +4,7 @@ import re
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from machine import run, say
-
+from benches.machine import run, say
 from launcher import wait_until
 from sites import IMAGE, Site, run_episode
 

@@ -5,8 +5,7 @@ import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from machine import BenchError, run, say
-
+from benches.machine import BenchError, run, say
 from counters import ReceivedBytes
 from sites import Site, run_episode
 

@@ -9,10 +9,9 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
-from api import Api
-from daemons import choose_address, run_daemon, start_host
-from machine import BenchError, run
-
+from benches.api import Api
+from benches.daemons import choose_address, run_daemon, start_host
+from benches.machine import BenchError, run
 from launcher import wait_until
 
 IMAGE = "base"

@@ -1,4 +1,4 @@
-"""Clocks, commands and counters of the machine, for all parts of the benchmark."""
+"""Clocks, commands and counters of the machine."""
 
 import subprocess
 import sys

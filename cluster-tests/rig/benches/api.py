@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from machine import BenchError, now_ms
+from benches.machine import BenchError, now_ms
 
 TIMEOUT_S = 900
 

@@ -1,4 +1,4 @@
-"""The options and the environment that this benchmark shares with that of the fleet."""
+"""The options and the environment that the benches share."""
 
 import argparse
 import os
@@ -6,7 +6,7 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
-from machine import BenchError
+from benches.machine import BenchError
 
 CACHE = Path(os.environ.get("TIDEPOOL_CACHE", Path.home() / ".cache/tidepool"))
 

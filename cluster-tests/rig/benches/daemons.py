@@ -1,4 +1,4 @@
-"""Hosts and store nodes that last for one part of the benchmark."""
+"""Hosts and store nodes that last for one part of a benchmark."""
 
 import itertools
 import shutil
@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from api import Api
+from benches.api import Api
+from benches.machine import BenchError, run, say
 from launcher import Daemon, read_log_end, remove_directory, wait_until
-from machine import BenchError, run, say
 
 # The benchmark has a network of its own, so every port is free.
 PORTS = itertools.count(7440)

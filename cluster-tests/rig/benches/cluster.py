@@ -12,10 +12,9 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any, TypeVar
 
-from api import Api, UnavailableError
-from daemons import choose_address, run_daemon, start_host
-from machine import BenchError, say
-
+from benches.api import Api, UnavailableError
+from benches.daemons import choose_address, run_daemon, start_host
+from benches.machine import BenchError, say
 from launcher import wait_until
 from sandbox_pids import list_sandbox_pids
 

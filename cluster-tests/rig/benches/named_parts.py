@@ -4,8 +4,8 @@ import argparse
 import json
 from collections.abc import Callable, Mapping
 
-from machine import BenchError, say
-from options import choose_from, find_directory
+from benches.machine import BenchError, say
+from benches.options import choose_from, find_directory
 
 
 def parse_size(text: str) -> int:

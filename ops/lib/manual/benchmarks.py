@@ -1,11 +1,18 @@
-"""Writes the result of a benchmark into the rows of docs/benchmarks.md that name its fields.
+"""Writes results of a benchmark into the tables of docs/benchmarks.md that name their fields.
 
-A row of the README that has the same first cell gets the same figures.
+A table is written whole or not at all, and gets a line with its commit and its machine. The table
+of the README repeats the runs with huge pages.
 """
 
 import json
+import os
+import re
 import runpy
+import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from markdown import ROOT, ManualError
@@ -14,8 +21,19 @@ RATIOS = runpy.run_path(str(ROOT / "cluster-tests/bench/checkpoint/figures.py"))
 
 # The label, the figure and its field.
 PLAIN_CELLS = 3
-# The README's further column is from a run without some shortcuts.
-README_COLUMNS = 3
+# Runs that differ in these options have tables of their own.
+VARIANTS = ("without_shortcut", "huge_pages")
+ORIGIN = re.compile(r"\*(One run|Medians of \d+ runs) of commit .*\*")
+
+
+@dataclass(frozen=True)
+class Table:
+    command: list[str]
+    """The last line with `ops/bench` above the table."""
+    end: int
+    """The number of the first line below it."""
+    rows: dict[int, list[str]]
+    """The cells of the rows that name a field, by the numbers of their lines."""
 
 
 def format_number(number: float) -> str:
@@ -51,41 +69,114 @@ def is_measured(cells: list[str], result: dict[str, Any]) -> bool:
     return result.get(field) is not None and has_baseline == (len(cells) > PLAIN_CELLS)
 
 
-def find_measured_rows(page: str, result: dict[str, Any]) -> list[list[str]]:
-    """Benchmarks share names of fields, so this takes the one with the most rows in `result`."""
-    rows: dict[str, list[list[str]]] = {}
-    benchmark = ""
-    for line, cells in split_rows(page):
+def split_row(line: str) -> list[str]:
+    return line[2:-2].split(" | ") if line.startswith("| ") else []
+
+
+def join_row(cells: list[str]) -> str:
+    return f"| {' | '.join(cells)} |"
+
+
+def list_tables(lines: list[str]) -> Iterator[Table]:
+    command: list[str] = []
+    rows: dict[int, list[str]] = {}
+    for number, line in enumerate([*lines, ""]):
+        cells = split_row(line)
         if line.startswith("ops/bench "):
-            benchmark = line.split()[1]
-        elif cells and is_measured(cells, result):
-            rows.setdefault(benchmark, []).append(cells)
-    return max(rows.values(), key=len, default=[])
+            command = line.split()
+        elif cells and re.fullmatch(r"`\w+`", cells[-1]):
+            rows[number] = cells
+        elif rows and not line.startswith("|"):
+            yield Table(command, number, rows)
+            rows = {}
 
 
-def split_rows(page: str) -> list[tuple[str, list[str]]]:
-    """Returns each line with its cells. A line outside of tables has none."""
-    lines = page.splitlines()
-    return [(line, line[2:-2].split(" | ") if line.startswith("| ") else []) for line in lines]
+def is_same_variant(table: Table, result: dict[str, Any]) -> bool:
+    """A table without `--huge-pages` takes any setting of the machine."""
+    values = dict(zip(table.command, table.command[1:], strict=False))
+    huge_pages = result.get("huge_pages")
+    return values.get("--huge-pages", huge_pages) == huge_pages and (
+        values.get("--without-shortcut", "") == (result.get("without_shortcut") or "")
+    )
 
 
-def replace_rows(page: Path, new: dict[str, list[str]], columns: int | None = None) -> None:
-    """Leaves the last cell of a new row out, and all cells after so many columns."""
-    lines = []
-    for line, cells in split_rows(page.read_text()):
-        # A row of two cells explains a figure, and has none.
-        if len(cells) > 2 and cells[0] in new:
-            figures = new[cells[0]][:-1][: columns or len(cells)]
-            line = f"| {' | '.join(figures + cells[len(figures) :])} |"
-        lines.append(line)
-    page.write_text("\n".join(lines) + "\n")
+def find_measured_tables(lines: list[str], result: dict[str, Any]) -> list[Table]:
+    """Benchmarks share names of fields, so this takes the one with the most rows in `result`."""
+    tables: dict[str, list[Table]] = {}
+    for table in list_tables(lines):
+        is_whole = all(is_measured(cells, result) for cells in table.rows.values())
+        if table.command and is_whole and is_same_variant(table, result):
+            tables.setdefault(table.command[1], []).append(table)
+    return max(tables.values(), key=lambda own: sum(len(one.rows) for one in own), default=[])
 
 
-def fill_in_figures(output: str) -> None:
+def describe_origin(runs: int) -> str:
+    commit = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=ROOT, text=True)[:8]
+    model = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    linux = ".".join(os.uname().release.split(".")[:2])
+    machine = f"{len(os.sched_getaffinity(0))} cores ({model[1] if model else os.uname().machine})"
+    method = "One run" if runs == 1 else f"Medians of {runs} runs"
+    return f"*{method} of commit {commit}, on {machine} with Linux {linux}.*"
+
+
+def write_origin(lines: list[str], end: int, origin: str) -> None:
+    has_origin = end + 1 < len(lines) and ORIGIN.fullmatch(lines[end + 1])
+    lines[end : end + 2 if has_origin else end] = ["", origin]
+
+
+def write_tables(
+    lines: list[str], tables: list[Table], result: dict[str, Any], origin: str
+) -> None:
+    for table in reversed(tables):
+        for number, cells in table.rows.items():
+            lines[number] = join_row(fill_row(cells, result))
+        write_origin(lines, table.end, origin)
+
+
+def repeat_in_readme(rows: dict[str, list[str]], has_all_shortcuts: bool, origin: str) -> None:
+    """Its columns are Tidepool, runc, and Tidepool with the shortcuts of Debian 12."""
+    page = ROOT / "README.md"
+    lines, end = page.read_text().splitlines(), 0
+    for number, cells in enumerate(map(split_row, lines)):
+        if cells and cells[0] in rows:
+            _, ours, baseline, *_ = rows[cells[0]]
+            if has_all_shortcuts:
+                cells[1:3] = ours, baseline.partition(": ")[2]
+            else:
+                cells[3] = ours
+            lines[number], end = join_row(cells), number + 1
+    if end:
+        write_origin(lines, end, origin)
+        page.write_text("\n".join(lines) + "\n")
+
+
+def read_results(output: str) -> list[dict[str, Any]]:
     try:
-        result = json.loads(output.strip().rpartition("\n")[2])
+        results = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
     except ValueError as error:
-        raise ManualError(f"the last line of stdin is no JSON: {error}") from error
+        raise ManualError(f"a result on stdin is no JSON: {error}") from error
+    if not results:
+        raise ManualError("stdin has no result; run the benchmark with --json")
+    for result in results:
+        require_defaults(result)
+        if any(result.get(name) != results[0].get(name) for name in VARIANTS):
+            raise ManualError("the runs differ in --without-shortcut or --huge-pages")
+    return results
+
+
+def take_medians(results: list[dict[str, Any]]) -> dict[str, Any]:
+    """Keeps the fields that all results have."""
+    merged = {}
+    for name, first in results[0].items():
+        values: list[Any] = [result.get(name) for result in results]
+        if all(type(value) in (int, float) for value in values):
+            merged[name] = median(values)
+        elif all(value == first for value in values):
+            merged[name] = first
+    return merged
+
+
+def require_defaults(result: dict[str, Any]) -> None:
     # The inspector's `scale` is a list of results.
     if isinstance(result.get("scale"), int | float) and result["scale"] != 1:
         raise ManualError(f"this run has the scale {result['scale']}, and the page needs 1")
@@ -95,12 +186,19 @@ def fill_in_figures(output: str) -> None:
         raise ManualError("this run has --no-network or --ray, and the tables need the default")
     if result.get("all_faults") is False:
         raise ManualError("this run has --faults, and the tables need the default")
-    if result.get("without_shortcut"):
-        raise ManualError("this run has --without-shortcut, and the tables need the default")
+
+
+def fill_in_figures(output: str) -> None:
+    results = read_results(output)
+    result, origin = take_medians(results), describe_origin(len(results))
     page = ROOT / "docs/benchmarks.md"
-    measured = find_measured_rows(page.read_text(), result)
-    if not measured:
-        raise ManualError("docs/benchmarks.md has no row for any field of this result")
-    rows = {cells[0]: fill_row(cells, result) for cells in measured}
-    replace_rows(page, rows)
-    replace_rows(ROOT / "README.md", rows, README_COLUMNS)
+    lines = page.read_text().splitlines()
+    tables = find_measured_tables(lines, result)
+    if not tables:
+        raise ManualError("this result has the fields of no whole table in docs/benchmarks.md")
+    write_tables(lines, tables, result, origin)
+    page.write_text("\n".join(lines) + "\n")
+    for table in tables:
+        if "always" in table.command:
+            rows = {cells[0]: fill_row(cells, result) for cells in table.rows.values()}
+            repeat_in_readme(rows, not result.get("without_shortcut"), origin)

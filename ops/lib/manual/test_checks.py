@@ -4,7 +4,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from benchmarks import find_measured_rows
+from benchmarks import find_measured_tables, take_medians, write_tables
 from examples import find_missing_line, find_unchecked_commands, list_examples, put_outputs
 from help_text import parse_help
 from links import find_broken_links, find_unlisted_designs
@@ -123,11 +123,22 @@ class Usage(unittest.TestCase):
 class Figures(unittest.TestCase):
     def test_result_fills_only_the_rows_of_its_own_benchmark(self):
         page = (
-            "ops/bench egress\n| twice | 0 | `doubled` |\n| silent | 0 | `unreported` |\n"
+            "ops/bench egress\n| twice | 0 | `doubled` |\n| silent | 0 | `unreported` |\n\n"
             "ops/bench failover\n| killed | 20 | `kills` |\n"
         )
-        rows = find_measured_rows(page, {"kills": 200, "doubled": 0, "unreported": 0})
-        self.assertEqual([cells[0] for cells in rows], ["twice", "silent"])
+        result = {"kills": 200, "doubled": 0, "unreported": 0}
+        [table] = find_measured_tables(page.splitlines(), result)
+        self.assertEqual([cells[0] for cells in table.rows.values()], ["twice", "silent"])
+
+    def test_table_is_written_whole_for_its_own_options_and_names_its_origin_once(self):
+        rows = ["| a | 0 | `a` |", "| b | 0 | `b` |"]
+        lines = ["ops/bench x", *rows, "", "ops/bench x --without-shortcut y", *rows, "", "text"]
+        self.assertEqual(find_measured_tables(lines, {"a": 1}), [])
+        result = take_medians([{"a": a, "b": 2, "without_shortcut": "y"} for a in (9, 1, 3)])
+        for origin in ("*One run of commit 1, on x.*", "*Medians of 3 runs of commit 2, on x.*"):
+            write_tables(lines, find_measured_tables(lines, result), result, origin)
+        self.assertEqual(lines[1:3], rows)
+        self.assertEqual(lines[5:], ["| a | 3 | `a` |", "| b | 2 | `b` |", "", origin, "", "text"])
 
 
 if __name__ == "__main__":

@@ -613,6 +613,10 @@ mod tests {
         }
     }
 
+    fn parse_mount(point: &Path, kind: &str) -> Cgroups {
+        Cgroups::parse(format!("30 20 0:26 / {} rw - {kind}\n", point.display()).as_bytes())
+    }
+
     #[test]
     fn limits_are_written_where_the_kernel_has_them_and_shared_memory_is_read() {
         let dir = tempfile::tempdir().expect("a directory");
@@ -626,10 +630,7 @@ mod tests {
             "anon 5\nshmem 4096\nshmem_thp 0\n",
         )
         .expect("written");
-        let pure = Cgroups {
-            mounts: vec![dir.path().into()],
-            ..Cgroups::default()
-        };
+        let pure = parse_mount(dir.path(), "cgroup2 cgroup2 rw");
         let limits = TotalLimits {
             memory_bytes: 7,
             pids: 8,
@@ -672,12 +673,14 @@ mod tests {
 
     #[test]
     fn oom_kills_are_counted_in_the_files_of_both_versions() {
-        for (file, text) in [
+        for (kind, file, text) in [
             (
+                "cgroup2 cgroup2 rw",
                 "memory.events",
                 "max 9\noom 4\noom_kill 3\noom_group_kill 0\n",
             ),
             (
+                "cgroup cgroup rw,memory",
                 "memory.oom_control",
                 "oom_kill_disable 0\nunder_oom 0\noom_kill 3\n",
             ),
@@ -685,10 +688,7 @@ mod tests {
             let dir = tempfile::tempdir().expect("a directory");
             fs::create_dir_all(dir.path().join("t/x")).expect("made");
             fs::write(dir.path().join("t/x").join(file), text).expect("written");
-            let cgroups = Cgroups {
-                mounts: vec![dir.path().into()],
-                ..Cgroups::default()
-            };
+            let cgroups = parse_mount(dir.path(), kind);
             assert_eq!(cgroups.count_oom_kills("t/x"), 3, "{file}");
             assert_eq!(cgroups.count_oom_kills("t/absent"), 0);
         }

@@ -1,6 +1,8 @@
 //! Copies and commands in sandboxes whose directories are not as they expect.
 
 use std::fs;
+use std::io::Write;
+use std::os::unix::net::UnixStream;
 
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::{stdout_of, verdict_of};
@@ -97,4 +99,41 @@ fn large_upload_stays_whole_beside_dumps_and_fails_with_its_cause() {
         format!("{refused:#}").contains("other content"),
         "{refused:#}"
     );
+}
+
+#[test]
+fn stalled_upload_writes_nothing_after_a_later_request_with_its_key() {
+    const HALF: usize = 2 << 20;
+    let host = SharedHost::borrow();
+    host.create("a");
+    let begin = |key: &str, byte: u8| {
+        let path = format!("/v1/sandboxes/a/files/content?path=/file&key={key}");
+        let head = format!(
+            "Host: a\r\nConnection: close\r\nContent-Length: {}",
+            2 * HALF
+        );
+        let mut stream = UnixStream::connect(host.socket()).unwrap();
+        write!(stream, "PUT {path} HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
+        stream.write_all(&vec![byte; HALF]).unwrap();
+        move || {
+            stream.write_all(&vec![byte; HALF]).unwrap();
+            std::io::read_to_string(stream).unwrap()[9..12].to_owned()
+        }
+    };
+    let read = || stdout_of(&host.exec("a", "tr -s a-z </file; wc -c </file"));
+    for (key, stalled, retried, status) in
+        [("same", b'a', b'a', "200"), ("other", b'b', b'c', "409")]
+    {
+        let end_stalled = begin(key, stalled);
+        let has_begun = format!(
+            "until [ \"$(head -c1 /file)\" = {} ]; do :; done 2>&-",
+            stalled as char
+        );
+        host.exec("a", &has_begun);
+        assert_eq!(begin(key, retried)(), "200");
+        assert_eq!(read(), format!("{}{}\n", retried as char, 2 * HALF));
+        assert_eq!(begin(&format!("{key}-next"), b'n')(), "200");
+        assert_eq!(end_stalled(), status);
+        assert_eq!(read(), format!("n{}\n", 2 * HALF));
+    }
 }

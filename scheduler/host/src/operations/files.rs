@@ -7,13 +7,14 @@ use axum::body::{Body, HttpBody};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt;
+use futures::future::OptionFuture;
 use serde::de::DeserializeOwned;
 use tidepool_basics::tasks;
-use tidepool_proto::ErrorKind;
 use tidepool_proto::api::files::*;
 use tidepool_proto::api::{ExecEvent, ExecRequest};
 use tidepool_proto::turn::{ExitStatus, TurnRecord};
 use tidepool_proto::turn_notes::TurnNote;
+use tidepool_proto::{ErrorKind, ErrorReason};
 use tidepool_runtime::ExitStatus as JobStatus;
 use tokio::sync::mpsc;
 
@@ -171,17 +172,12 @@ impl Files {
         }
         // Small writes go one by one, which is faster: no turn has to dump the running file tool of
         // another write.
-        let mut alone = None;
-        if content
-            .size_hint()
-            .upper()
-            .is_some_and(|bytes| bytes <= SMALL_FILE as u64)
-        {
+        let is_small = (content.size_hint().upper()).is_some_and(|own| own <= SMALL_FILE as u64);
+        if is_small {
             content = axum::body::to_bytes(content, SMALL_FILE)
                 .await
                 .map_err(describe_broken_upload)?
                 .into();
-            alone = Some(self.sandbox.lock_small_writes().await);
         }
         let operation = if query.archive { "unpack" } else { "write" };
         let place = self.service.as_ref().map(|service| format!("[{service}] "));
@@ -189,24 +185,29 @@ impl Files {
         let description = shorten(&description, MAX_COMMAND);
         let mut turn =
             FinishedCommand::of_command(checked_key(query.key.clone(), "write")?, description);
+        let claim = match query.defer {
+            true => None,
+            false => Some(Arc::new(self.sandbox.keyed_writes.claim(&turn.key).await)),
+        };
+        let alone = match is_small {
+            true => Some(self.sandbox.lock_small_writes().await),
+            false => None,
+        };
         if !query.defer
             && let Some(first) = self.find_committed(&turn).await?
         {
+            drop(claim);
             // A repeated request writes nothing. `None` discards the upload.
             let digest = send_content(content, None, query).await?;
-            check_content(&first, digest.as_deref())?;
-            note_replayed_change(&self.host, &self.sandbox, &first).await?;
-            return Ok(Changed::new(
-                self.describe_written(&query.path).await?,
-                true,
-            ));
+            return self.replay_write(&first, digest, &query.path).await;
         }
         let mode = query.mode.map(|mode| mode.to_string());
         let mut arguments = vec![operation, &query.path];
         arguments.extend(mode.as_deref().filter(|_| !query.archive));
         let metadata = query.metadata.as_ref();
         let setup = self.set_up_tool(metadata.map(|json| format!("--metadata={json}")));
-        let job = FileJob::start(&self.sandbox, &arguments, setup.await?).await?;
+        let mut job = FileJob::start(&self.sandbox, &arguments, setup.await?).await?;
+        job.claim.clone_from(&claim);
         let copy = job.copy.clone();
         // Finding the pipe costs more than a small file saves.
         let pipe = match alone {
@@ -215,10 +216,23 @@ impl Files {
         };
         let control = job.control();
         let sent = send_content(content, Some(ToolInput { control, pipe }), query);
-        // The inner `Ok` delays a failure of the tool until the upload ends: clients read no answer
-        // before that.
-        let (digest, written) = tokio::try_join!(sent, async { Ok(read_document(job).await) })?;
-        let written = written?;
+        // The `Ok` delays a failure of the tool until the upload ends: clients read no answer before
+        // that.
+        let ended = async {
+            let successor = OptionFuture::from(claim.as_ref().map(|own| own.wait_for_successor()));
+            let written = tokio::select! {
+                biased;
+                written = read_document(job) => Some(written),
+                Some(()) = successor => None,
+            };
+            Ok(written.map(move |written| written.map(|file| (file, claim))))
+        };
+        let (digest, ended) = tokio::try_join!(sent, ended)?;
+        let Some(ended) = ended else {
+            drop(alone);
+            return self.follow_successor(&turn, digest, &query.path).await;
+        };
+        let (written, _claim) = ended?;
         if query.defer {
             return Ok(Changed::new(written, false));
         }
@@ -236,6 +250,32 @@ impl Files {
             .end_turn(state, turn, Some(boundary))
             .await?;
         Ok(Changed::new(written, false))
+    }
+
+    /// Answers an upload whose place a later request with its key has taken.
+    async fn follow_successor(
+        &self,
+        turn: &FinishedCommand,
+        digest: Option<String>,
+        path: &str,
+    ) -> FileResult<Changed<FileInfo>> {
+        self.sandbox.keyed_writes.wait_for_claims(&turn.key).await;
+        let first = self.find_committed(turn).await?.ok_or_else(|| {
+            let text = "a later upload with the same key has ended this upload, and has failed";
+            HostError::unavailable(ErrorReason::Interrupted, text)
+        })?;
+        self.replay_write(&first, digest, path).await
+    }
+
+    async fn replay_write(
+        &self,
+        first: &TurnRecord,
+        digest: Option<String>,
+        path: &str,
+    ) -> FileResult<Changed<FileInfo>> {
+        check_content(first, digest.as_deref())?;
+        note_replayed_change(&self.host, &self.sandbox, first).await?;
+        Ok(Changed::new(self.describe_written(path).await?, true))
     }
 
     /// Describes the file of a repeated write as it is now. Later commands may have removed it.

@@ -20,6 +20,7 @@ use crate::error::HostError;
 use crate::key::{FILE_JOB_PREFIX, generate_key};
 use crate::sandbox::Sandbox;
 use crate::sandbox::copy::SandboxCopy;
+use crate::sandbox::keyed_writes::WriteClaim;
 use crate::sandbox::members::find_member;
 
 /// The most bytes of the reason for a failure.
@@ -75,6 +76,8 @@ pub(crate) struct FileJob {
     job: Job,
     reason: Vec<u8>,
     tools: FileTools,
+    /// It lasts until the tool has ended.
+    pub(crate) claim: Option<Arc<WriteClaim>>,
 }
 
 impl FileJob {
@@ -117,6 +120,7 @@ impl FileJob {
             job,
             reason,
             tools,
+            claim: None,
         })
     }
 
@@ -155,7 +159,12 @@ impl FileJob {
 impl Drop for FileJob {
     fn drop(&mut self) {
         self.tools.0.lock().remove(&self.id);
-        tasks::spawn(discard_job(self.copy.init.clone(), self.id.clone()));
+        let discard = discard_job(self.copy.init.clone(), self.id.clone());
+        let claim = self.claim.take();
+        tasks::spawn(async move {
+            discard.await;
+            drop(claim);
+        });
     }
 }
 

@@ -14,6 +14,7 @@ pub(crate) mod guard;
 pub(crate) mod hooks;
 pub(crate) mod ignore_rules;
 pub(crate) mod incidents;
+pub(crate) mod keyed_writes;
 mod life;
 pub(crate) mod limits;
 pub(crate) mod log_keeper;
@@ -125,6 +126,7 @@ pub struct Sandbox {
     turn_state: tokio::sync::Mutex<TurnState>,
     start_or_removal: tokio::sync::Mutex<()>,
     small_writes: tokio::sync::Mutex<()>,
+    pub(crate) keyed_writes: keyed_writes::KeyedWrites,
     /// The key of the committed turn whose checkpoint the instance of this epoch starts from.
     restored_key: parking_lot::Mutex<Option<(Epoch, String)>>,
     transaction: tokio::sync::Mutex<()>,
@@ -334,6 +336,7 @@ impl Sandbox {
             turn_state: tokio::sync::Mutex::new(turn_state),
             start_or_removal: tokio::sync::Mutex::default(),
             small_writes: tokio::sync::Mutex::default(),
+            keyed_writes: Default::default(),
             restored_key: Default::default(),
             transaction: tokio::sync::Mutex::default(),
             taken_disk_space: Arc::default(),

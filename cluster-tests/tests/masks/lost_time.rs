@@ -241,3 +241,23 @@ fn wait_for_the_store_counts_before_a_request_reaches_its_sandbox_also_if_its_cl
         });
     }
 }
+
+#[test]
+fn wait_at_an_entry_host_without_a_lease_masks_before_the_command_ends() {
+    let fleet = Fleet::with_options(3, |_| vec![LIMIT.into()]);
+    let host = fleet.host(2);
+    let id = id_of(&run(host, "sandbox create a small --host host-2"));
+    let argv = ["exec", "a", "--", "sh", "-c", "touch /began; sleep 9999"];
+    let mut client = host.command(argv).stdout(Stdio::null()).spawn().unwrap();
+    wait_until("it runs", || host.upper_dir(&id).join("began").exists());
+    fleet.separate(2, 0);
+    fleet.separate(2, 1);
+    outlast_limit(Instant::now());
+    fleet.heal();
+    wait_until("it is masked", || {
+        let shown = fleet.host(0).cli(["sandbox", "show", "a"]);
+        shown.code == 0 && list_kinds(&shown.json()).contains(&"time_lost".into())
+    });
+    client.kill().unwrap();
+    client.wait().unwrap();
+}

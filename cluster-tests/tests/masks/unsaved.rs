@@ -8,11 +8,12 @@ use tidepool_cluster_tests::clients::ChildGuard;
 use tidepool_cluster_tests::counter::start_counter;
 use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, TestHost, program, wait_until};
-use tidepool_proto::api::ExecState;
 use tidepool_proto::api::files::FileQuery;
+use tidepool_proto::api::{ExecRequest, ExecState};
 
 use super::{read_mask, run};
 
+const SIGSTOP: u8 = 19;
 /// It rewrites a file for ever.
 const TICKER: &str = "while sleep .2; do date >/root/tick; done >/dev/null 2>&1 &";
 
@@ -177,4 +178,26 @@ fn read_of_a_change_causes_its_checkpoint() {
     wait_until("the change is saved", || {
         has_file(&host, "a", "/root/tick") && count_turns(&host, "a") > before
     });
+}
+
+#[test]
+fn failover_that_takes_back_a_signal_to_a_background_command_masks() {
+    let mut fleet = Fleet::with_options(3, |_| vec!["--checkpoint-idle-after=0s".into()]);
+    let host = fleet.host(2);
+    for name in ["signalled", "spared"] {
+        run(host, &format!("sandbox create {name} small --host host-2"));
+        let request = ExecRequest {
+            argv: vec!["sleep".into(), "9999".into()],
+            key: "job".into(),
+            background: true,
+            ..ExecRequest::default()
+        };
+        host.api().start_command(name, &request).unwrap();
+    }
+    // A signal that ends the command would race with the turn of that end.
+    let stop = calls::signal_exec("signalled", "job", SIGSTOP);
+    host.api().ask(stop).unwrap();
+    fleet.kill_machine(2);
+    assert_eq!(read_mask(fleet.host(0), "signalled"), ["changes_lost"]);
+    assert_eq!(read_mask(fleet.host(0), "spared"), [""; 0]);
 }

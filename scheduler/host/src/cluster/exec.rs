@@ -243,8 +243,15 @@ impl ExecRelay {
         loop {
             let event = tokio::select! {
                 event = events.recv() => event,
-                () = tokio::time::sleep(KEEP_ALIVE), if !started => {
-                    self.end_wait();
+                () = tokio::time::sleep(KEEP_ALIVE) => {
+                    // Without a lease, the sandbox stands still, and may go on at another host.
+                    match self.host.membership.as_ref().is_none_or(|own| own.has_lease()) {
+                        true => self.end_wait(),
+                        false => {
+                            let renewed = *self.host.last_renewal.lock();
+                            self.begin_wait(renewed.unwrap_or(self.began).max(self.began));
+                        }
+                    }
                     continue;
                 }
                 () = self.tx.closed() => return Ok(Attempt::Done),

@@ -22,6 +22,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::locator::{Location, RemoteSandbox};
 use crate::host::sandbox_ref::SandboxRef;
+use crate::membership::peers::FORWARDED;
 use crate::operations::masks::add_to_mask;
 use crate::sandbox::lost_time::ORDINARY_WAIT;
 use crate::sandbox::unsaved::DETACHED;
@@ -75,7 +76,10 @@ pub(crate) async fn count_hang(
     next: Next,
 ) -> Response {
     let hang = host.hangs.measure_backlog(Instant::now());
-    if hang > read_waited(request.headers()) && is_awaited(&request) {
+    // After a longer hang, the sandbox has left, and the host that has forwarded a request counts.
+    let is_stale = request.headers().contains_key(FORWARDED)
+        && host.membership.as_ref().is_some_and(|own| !own.has_lease());
+    if hang > read_waited(request.headers()) && is_awaited(&request) && !is_stale {
         let waited = HeaderValue::from(hang.as_millis() as u64);
         request.headers_mut().insert(WAITED, waited);
     }

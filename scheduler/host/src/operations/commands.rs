@@ -109,6 +109,7 @@ pub(crate) async fn signal_exec(
     }
     let init = find_init_of(&sandbox.list_members(), key).await;
     let init = init.ok_or_else(|| describe_unknown_exec(&sandbox, key))?;
+    sandbox.note_signal(host, key).await;
     let send = async {
         match init
             .signal(key, i32::from(signal), SignalScope::Session)

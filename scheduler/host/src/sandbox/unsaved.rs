@@ -2,7 +2,7 @@
 //! restore that takes them back mask the sandbox. See `docs/design/120-unsaved-changes.md`.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tidepool_basics::tasks;
 use tidepool_proto::api::{Incident, IncidentKind};
@@ -17,6 +17,9 @@ use crate::error::Result;
 use crate::sandbox::commands::RunningCommand;
 use crate::sandbox::record::{SandboxRecord, UnsavedNote};
 use crate::sandbox::{Sandbox, TurnState};
+
+/// A signal waits so long for its note. Behind a longer turn, the note follows the signal.
+const SIGNAL_WAIT: Duration = Duration::from_secs(1);
 
 /// The work of an instance since its last capture.
 pub(crate) struct UnsavedWork {
@@ -160,6 +163,24 @@ impl Sandbox {
         {
             self.note_unsaved(host, state, DETACHED).await;
         }
+    }
+
+    /// Call this before a signal to a command. A restored background command would go on as if it
+    /// had got none, and its client would wait for its end.
+    pub(crate) async fn note_signal(self: &Arc<Self>, host: &Arc<HostContext>, key: &str) {
+        let is_background = |own: &RunningCommand| own.key == key && own.is_background;
+        if !self.running_commands().lock().iter().any(is_background) {
+            return;
+        }
+        let (host, this, key) = (host.clone(), self.clone(), key.to_owned());
+        let noted = tasks::spawn(async move {
+            let state = &mut *this.lock_turn_state().await;
+            if (state.running.as_ref()).is_some_and(|own| own.jobs.contains(&key)) {
+                this.note_unsaved(&host, state, "a signal to a command")
+                    .await;
+            }
+        });
+        let _ = tokio::time::timeout(SIGNAL_WAIT, noted).await;
     }
 
     /// Call this when a client leaves a background command whose output it has read. Only a client

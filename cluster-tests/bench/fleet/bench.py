@@ -100,10 +100,11 @@ from contextlib import ExitStack
 from http.client import HTTPException
 from pathlib import Path
 
+from benches import OPS
 from benches.cluster import Cluster, run_cluster
 from benches.machine import BenchError, say
 from benches.options import choose_from, choose_programs, find_directory
-from builds import EARLIER_RELEASE, OPS, choose_builds
+from builds import EARLIER_RELEASE, choose_builds
 from bursts import measure_bursts
 from costs import measure_cost, measure_network
 from cpu_time import CountedCluster

@@ -39,3 +39,15 @@ fn repeated_command_does_not_run_in_the_next_sandbox_of_the_same_name() {
         .exec("a", "ls /root/ran /root/new 2>/dev/null; true");
     assert_eq!(stdout_of(&found), "/root/new\n");
 }
+
+#[test]
+fn sandbox_that_has_gained_a_need_is_restored_on_its_first_host() {
+    let fleet = Fleet::new(1);
+    let run = |line: &str| fleet.host(0).cli(line.split(' ')).json();
+    run("sandbox create a small --network");
+    let rules = tidepool_proto::api::egress::EgressPolicy::default();
+    let first_rules = tidepool_cluster_tests::api::calls::replace_egress("a", &rules);
+    fleet.host(0).api().ask(first_rules).unwrap();
+    run("restore a --force");
+    assert_eq!(run("sandbox show a")["state"], "running");
+}

@@ -29,6 +29,27 @@ impl Claims {
         needs: &[String],
         reason: &str,
     ) -> Result<u64> {
+        self.claim(sandbox, needs, reason, false).await
+    }
+
+    /// As [`Self::claim_sandbox`], for a sandbox without an assignment. Only such a claim shows
+    /// whether the store keeps needs: a sandbox may gain needs while it keeps its assignment.
+    pub(crate) async fn claim_new_sandbox(
+        &self,
+        sandbox: SandboxId,
+        needs: &[String],
+        reason: &str,
+    ) -> Result<u64> {
+        self.claim(sandbox, needs, reason, true).await
+    }
+
+    async fn claim(
+        &self,
+        sandbox: SandboxId,
+        needs: &[String],
+        reason: &str,
+        is_new: bool,
+    ) -> Result<u64> {
         let Some(membership) = &self.membership else {
             return Ok(0);
         };
@@ -43,7 +64,7 @@ impl Claims {
             .assign_with_needs(sandbox, needs, membership.id(), reason, true)
             .await?;
         let assignment = assigned.assignment.unwrap_or_default();
-        if assignment.version == 1 && assignment.needs != needs {
+        if is_new && assignment.version == 1 && assignment.needs != needs {
             // Such a store would offer the sandbox to every host.
             self.client
                 .forget_sandbox(membership.id(), &assignment)

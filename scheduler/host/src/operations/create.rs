@@ -316,7 +316,7 @@ pub(crate) async fn register_name(
     host.room.note_new_id(&record.name, id);
     // Claim before creating: if this host dies, the next holder deletes the unfinished sandbox.
     let _work = host.membership.as_ref().map(|m| m.begin_work(id));
-    let claim = host.claims.claim_sandbox(id, &record.needs, why);
+    let claim = host.claims.claim_new_sandbox(id, &record.needs, why);
     let assignment = claim.await?;
     let sealed = record.seal(&host.store);
     let created = host.store.client.create_sandbox(id, &record.name, sealed);

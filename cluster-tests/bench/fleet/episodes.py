@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
 
+from benches import OPS
 from benches.cluster import IMAGE, run_cluster
 from benches.machine import BenchError, run, say
 from drawn_episodes import draw_episode
@@ -27,7 +28,6 @@ from plans import Assignment
 from twins import Outcome, Twins, count_figures, count_needless, list_touching
 
 HERE = Path(__file__).resolve().parent
-OPS = HERE.parents[2] / "ops"
 HOSTS = 3
 INPUT_BYTES = 64 << 10
 MOST_INPUTS = 900

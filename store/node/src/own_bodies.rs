@@ -1,4 +1,5 @@
-//! Serves the reads of bodies, and the requests of a turn, for a host in the node's own process, without the network.
+//! Serves the reads of bodies, and the requests of a turn, for a host in the node's own process,
+//! without the network.
 
 use std::sync::Weak;
 

@@ -216,8 +216,8 @@ impl Files {
         };
         let control = job.control();
         let sent = send_content(content, Some(ToolInput { control, pipe }), query);
-        // The `Ok` delays a failure of the tool until the upload ends: clients read no answer before
-        // that.
+        // The `Ok` delays a failure of the tool until the upload ends: clients read no answer
+        // before that.
         let ended = async {
             let successor = OptionFuture::from(claim.as_ref().map(|own| own.wait_for_successor()));
             let written = tokio::select! {

@@ -1,4 +1,5 @@
-//! Copies pages of a frozen process into the file of its image or a buffer: all, or only the changed ones.
+//! Copies pages of a frozen process into the file of its image or a buffer: all, or only the
+//! changed ones.
 
 use super::comparison::{PrintedRun, ReadPrints, compare_pages};
 use super::kernel::AddressSpace;

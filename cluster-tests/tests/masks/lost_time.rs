@@ -18,6 +18,20 @@ const GAP: Duration = Duration::from_secs(12);
 /// A pause of the store that no lease ends in.
 const PAUSE: Duration = Duration::from_millis(1500);
 const LIMIT: &str = "--mask-lost-time=10s";
+const COUNTS_WAITS: &str = "Tidepool-Counts-Waits: true\r\n";
+
+/// Sends a command, and reads no response. Each of the further `headers` ends its line.
+fn send_exec(host: &TestHost, sandbox: &str, headers: &str, script: &str) -> UnixStream {
+    let body = serde_json::json!({"argv": ["sh", "-c", script]}).to_string();
+    let request = format!(
+        "POST /v1/sandboxes/{sandbox}/exec HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{headers}\
+         Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    let mut stream = UnixStream::connect(host.socket()).unwrap();
+    stream.write_all(request.as_bytes()).unwrap();
+    stream
+}
 
 fn outlast_limit(since: Instant) {
     wait_until("the fault has lasted", || since.elapsed() > GAP);
@@ -164,23 +178,22 @@ fn hang_of_a_daemon_masks_the_request_that_has_waited_through_it() {
     let host = TestHost::with_options([LIMIT.into()]);
     host.create("awaited");
     host.create("alone");
+    host.create("counted");
     let signal = |name: &str| run_command("kill", &[name, &host.daemon_pid().to_string()]);
     signal("-STOP");
-    let send = |name: &str| {
-        let (body, path) = (r#"{"argv":["true"]}"#, format!("/v1/sandboxes/{name}/exec"));
-        let head = "Host: a\r\nConnection: close\r\nContent-Type: application/json";
-        let mut stream = UnixStream::connect(host.socket()).unwrap();
-        let request = format!("POST {path} HTTP/1.1\r\n{head}\r\nContent-Length: 17\r\n\r\n{body}");
-        stream.write_all(request.as_bytes()).unwrap();
-        stream
-    };
-    let awaited = send("awaited");
+    let awaited = send_exec(&host, "awaited", "", "true");
+    let counted = send_exec(&host, "counted", COUNTS_WAITS, "true");
     outlast_limit(Instant::now());
     signal("-CONT");
     let response = std::io::read_to_string(awaited).unwrap();
     assert!(response.contains("time_lost"), "{response}");
+    let response = std::io::read_to_string(counted).unwrap();
+    assert!(response.contains("host_unavailable"), "{response}");
     // A command right after the hang would count as one that has waited.
-    assert_eq!(list_kinds(&run(&host, "sandbox show alone")), [""; 0]);
+    for name in ["alone", "counted"] {
+        let shown = run(&host, &format!("sandbox show {name}"));
+        assert_eq!(list_kinds(&shown), [""; 0]);
+    }
 }
 
 #[test]
@@ -260,4 +273,39 @@ fn wait_at_an_entry_host_without_a_lease_masks_before_the_command_ends() {
     });
     client.kill().unwrap();
     client.wait().unwrap();
+}
+
+#[test]
+fn silent_entry_host_counts_no_wait_that_the_client_has_counted_before_it_left() {
+    for is_hung in [true, false] {
+        let fleet = Fleet::with_options(3, |_| vec![LIMIT.into()]);
+        let (holder, entry) = (fleet.host(0), fleet.host(2));
+        let clients = [("counted", COUNTS_WAITS), ("uncounted", "")].map(|(name, headers)| {
+            let line = format!("sandbox create {name} small --host host-0");
+            let began = holder.upper_dir(&id_of(&run(holder, &line))).join("began");
+            let client = send_exec(entry, name, headers, "touch /began; sleep 9999");
+            wait_until("it runs", || began.exists());
+            client
+        });
+        let signal = |name: &str| run_command("kill", &[name, &entry.daemon_pid().to_string()]);
+        if is_hung {
+            signal("-STOP");
+        } else {
+            fleet.separate(2, 0);
+            fleet.separate(2, 1);
+        }
+        // The time for which the command has run pays for a part of a hang.
+        let since = Instant::now();
+        wait_until("the fault has lasted", || since.elapsed() > 2 * GAP);
+        drop(clients);
+        signal("-CONT");
+        fleet.heal();
+        let list_mask = |name| list_kinds(&run(holder, &format!("sandbox show {name}")));
+        wait_until("it is masked", || list_mask("uncounted") == ["time_lost"]);
+        // A description at the entry host waits for the reports of that host.
+        wait_until("the entry host answers", || {
+            entry.cli(["sandbox", "show", "counted"]).code == 0
+        });
+        assert_eq!(list_mask("counted"), [""; 0], "hung: {is_hung}");
+    }
 }

@@ -181,11 +181,16 @@ fn read_of_a_change_causes_its_checkpoint() {
 }
 
 #[test]
-fn failover_that_takes_back_a_signal_to_a_background_command_masks() {
+fn failover_that_takes_back_a_signal_masks() {
     let mut fleet = Fleet::with_options(3, |_| vec!["--checkpoint-idle-after=0s".into()]);
     let host = fleet.host(2);
-    for name in ["signalled", "spared"] {
+    for name in ["signalled", "awaited", "spared"] {
         run(host, &format!("sandbox create {name} small --host host-2"));
+    }
+    // Its entry host survives, and starts the command anew.
+    let argv = ["exec", "awaited", "--key=job", "--", "sleep", "9999"];
+    let mut client = fleet.host(0).command(argv).spawn().unwrap();
+    for name in ["signalled", "spared"] {
         let request = ExecRequest {
             argv: vec!["sleep".into(), "9999".into()],
             key: "job".into(),
@@ -195,9 +200,15 @@ fn failover_that_takes_back_a_signal_to_a_background_command_masks() {
         host.api().start_command(name, &request).unwrap();
     }
     // A signal that ends the command would race with the turn of that end.
-    let stop = calls::signal_exec("signalled", "job", SIGSTOP);
-    host.api().ask(stop).unwrap();
+    for name in ["signalled", "awaited"] {
+        let stop = || calls::signal_exec(name, "job", SIGSTOP);
+        wait_until(name, || host.api().ask(stop()).is_ok());
+    }
     fleet.kill_machine(2);
-    assert_eq!(read_mask(fleet.host(0), "signalled"), ["changes_lost"]);
+    for name in ["signalled", "awaited"] {
+        assert_eq!(read_mask(fleet.host(0), name), ["changes_lost"], "{name}");
+    }
     assert_eq!(read_mask(fleet.host(0), "spared"), [""; 0]);
+    client.kill().unwrap();
+    client.wait().unwrap();
 }

@@ -190,19 +190,60 @@ async def test_host_without_masks_leaves_no_doubt(connect):
 @pytest.mark.parametrize("readiness", [HANGS, (200, "ok")], ids=["hung", "healthy"])
 async def test_cancelled_wait_is_lost_time_only_at_a_silent_host(connect, monkeypatch, readiness):
     monkeypatch.setattr(watchdog, "PROBE_TIME_S", 200)
-    monkeypatch.setattr(watchdog, "LATE_PROBE_S", 0 if readiness is HANGS else 200)
-    is_probed = asyncio.Event()
+    is_probed, probe = asyncio.Event(), watchdog.probe
+
+    async def watch_probe(endpoint):
+        # No further probe is under way at the time of the cancellation.
+        monkeypatch.setattr(watchdog, "QUIET_TIME_S", 200)
+        if readiness is not HANGS:
+            asyncio.current_task().add_done_callback(lambda _: is_probed.set())
+        return await probe(endpoint)
 
     def answer(word):
-        if word == "readyz":
+        if word == "readyz" and readiness is HANGS:
             is_probed.set()
-        return {"readyz": readiness, "exec": HANGS}.get(word, (200, SANDBOX))
+        return (200, SANDBOX) if word == "a" else HANGS if word == "exec" else readiness
 
     host = ScriptedHost(answer)
     sandbox = await (await connect(host)).get("a")
+    monkeypatch.setattr(watchdog, "probe", watch_probe)
     command = asyncio.create_task(sandbox.exec("true"))
     await is_probed.wait()
+    while readiness is not HANGS and sandbox._api.watchdog._unanswered_since:
+        await asyncio.sleep(0)
     command.cancel()
     await asyncio.wait([command])
     await sandbox.describe()
-    assert ("tidepool-waited" in host.heads[-1]) == (readiness is HANGS)
+    described = [head for head in host.heads if head.startswith("get /v1/sandboxes/a ")]
+    assert ("tidepool-waited" in described[-1]) == (readiness is HANGS)
+
+
+async def test_wait_after_a_cancelled_wait_probes_at_once(connect, monkeypatch):
+    monkeypatch.setattr(watchdog, "QUIET_TIME_S", 1000)
+    is_asked = asyncio.Event()
+    sick = ScriptedHost(lambda _: is_asked.set() or HANGS)
+    client = await connect(sick, ScriptedHost(lambda _: (200, SANDBOX)))
+    first = asyncio.create_task(client.get("a"))
+    await is_asked.wait()
+    first.cancel()
+    await asyncio.wait([first])
+    assert (await client.get("a")).name == "a"
+
+
+async def test_host_with_a_slow_readiness_passes_by_its_store(connect, monkeypatch):
+    monkeypatch.setattr(watchdog, "READINESS_TIME_S", 0.01)
+    client = await connect(ScriptedHost(lambda word: HANGS if word == "readyz" else ABSENT))
+    assert await watchdog.probe(client._api.endpoints[0])
+
+
+@pytest.mark.parametrize("retry_for", [1, 200])
+async def test_patient_client_counts_the_wait_of_a_refused_request(connect, retry_for):
+    def answer(word):
+        return UNAVAILABLE if (word, host.asked[word]) == ("rollback", 1) else (200, SANDBOX)
+
+    host = ScriptedHost(answer)
+    sandbox = await (await connect(host, retry_for=retry_for)).get("a")
+    await sandbox._api.call("POST", "sandboxes/a/rollback")
+    refused, repeated = (head for head in host.heads if "rollback" in head)
+    assert ("tidepool-counts-waits" in refused) == (retry_for == 200)
+    assert "tidepool-waited" in repeated

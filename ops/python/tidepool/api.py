@@ -19,7 +19,7 @@ import httpx
 from .changes import KEY_HEADER, REPLAYED_HEADER, Change, check_key
 from .endpoints import Endpoint
 from .errors import DeadSandboxError, TidepoolError, UnavailableError, parse_error
-from .holdups import Holdups
+from .holdups import Holdups, is_awaited
 from .hosts import Hosts
 from .orphans import Orphans
 from .owners import KnownOwners
@@ -134,7 +134,7 @@ class Api:
         **options: Any,
     ) -> Any:
         """Repeats a request until it has a result. `needs` names a sandbox that has to run."""
-        retry = Retry(self, needs, room)
+        retry = Retry(self, needs, room, is_awaited=is_awaited(path))
         while True:
             async with retry, self.open(method, path, **options) as response:
                 return await read_result(response)
@@ -160,8 +160,12 @@ def find_shared_api(
 class Retry:
     """Surrounds each try of one request. Swallows its error if another try may work."""
 
-    def __init__(self, api: Api, sandbox_id: str, room: RoomWait | None = None) -> None:
+    def __init__(
+        self, api: Api, sandbox_id: str, room: RoomWait | None = None, *, is_awaited: bool = False
+    ) -> None:
+        """The waits count as lost time if a sandbox has to run, and with `is_awaited`."""
         self._api = api
+        self._is_awaited = is_awaited or bool(sandbox_id)
         self._room = room or RoomWait(None)
         self._sandbox_id = sandbox_id
         self._began_ms = time.time() * 1000
@@ -212,7 +216,7 @@ class Retry:
             return True
         is_down = not isinstance(error, UnavailableError) or error.reason == "host_unavailable"
         self._api.skip_endpoint(self._endpoint, is_down=is_down)
-        is_holdup = bool(self._sandbox_id) and getattr(error, "reason", None) not in OWN_LIMITS
+        is_holdup = self._is_awaited and getattr(error, "reason", None) not in OWN_LIMITS
         if is_holdup:
             self._api.note_holdup(self._find_start_of_holdup(error))
         if isinstance(error, UnavailableError) and await self._has_sandbox_died(error):

@@ -86,7 +86,8 @@ class AsyncEgress:
         return await self._change({"revoke": destinations}, key)
 
     async def _change(self, body: Json, key: str | None) -> EgressPolicy:
-        retry, url, change = Retry(self._api, ""), f"{self._url}/egress/changes", Change(key, body)
+        url, change = f"{self._url}/egress/changes", Change(key, body)
+        retry = Retry(self._api, "", is_awaited=True)
         while True:
             async with retry, self._api.open("POST", url, json=body, change=change) as response:
                 return cast(EgressPolicy, await read_result(response))

@@ -14,6 +14,7 @@ import httpx
 from .api import Api
 from .changes import REPLAYED_HEADER, Change
 from .errors import ConflictError, MaskedError, TidepoolError
+from .holdups import COUNTING_HEADER
 from .incidents import (
     LOST_COMMAND,
     REPLAY_AFTER_CHANGE,
@@ -27,6 +28,8 @@ from .records import Json
 
 # No owner has this name.
 NO_OWNER = "-"
+# A client with a shorter `retry_for` might not outlast the refusals of a host after its hang.
+SHORTEST_COUNTING_RETRY_S = 5
 
 
 class SandboxApi(Api):
@@ -97,6 +100,8 @@ class SandboxApi(Api):
             # It may take effect even if it fails.
             self.seen.note_change_without_key()
         options["headers"] = self.list_headers() | self.holdups.list_headers(self._id)
+        if self.retry_for >= SHORTEST_COUNTING_RETRY_S:
+            options["headers"][COUNTING_HEADER] = "true"
         if method == "GET":
             # A file that is missing is a result too.
             options["on_refusal"] = self._note_failed_read

@@ -8,8 +8,16 @@ import time
 from dataclasses import dataclass
 
 HEADER = "Tidepool-Waited"
+# With this header, a host leaves its own silence to the client, and refuses requests after a hang.
+COUNTING_HEADER = "Tidepool-Counts-Waits"
 # Sandboxes that expire never leave the table, so the oldest entries have to.
 MAX_SANDBOXES = 100_000
+
+
+def is_awaited(path: str) -> bool:
+    """Returns whether a request holds the work of a sandbox up. A look or a renewal does not."""
+    collection, *rest = path.removeprefix("strict/").split("/", 2)
+    return collection == "sandboxes" and rest[1:] not in ([], ["renew"])
 
 
 @dataclass

@@ -20,13 +20,13 @@ from .hosts import Hosts
 T = TypeVar("T")
 
 # A wait of this length causes a probe, and so long is the pause between two probes.
-QUIET_TIME_S = 3.0
-# A host that needs longer for a probe has missed its lease too.
-PROBE_TIME_S = 5.0
+QUIET_TIME_S = 1.0
+# Both times together are as long as a lease, and so cost a sandbox no more than a failover.
+PROBE_TIME_S = 2.0
+# A host may need longer for its readiness while another store node is silent.
+READINESS_TIME_S = 0.5
 # If no other host works, a silent host gets at least this time, since it may only be overloaded.
 MIN_PATIENCE_S = 30.0
-# A host that has left a probe without a response for this long does not count as working.
-LATE_PROBE_S = 1.0
 
 
 class SilentHostError(UnavailableError):
@@ -54,13 +54,12 @@ class Watchdog:
         self._patience_s = max(retry_for, MIN_PATIENCE_S)
         self._watches: dict[tuple[asyncio.AbstractEventLoop, Endpoint], Watch] = {}
         self._unanswered_since: dict[Endpoint, float] = {}
+        self._has_cancelled_wait: set[Endpoint] = set()
 
     def find_start_of_silence(self, endpoint: Endpoint) -> float | None:
-        """Returns the time since which a host may hang, if its response to a probe is late."""
+        """Returns the time since which a host may hang, if it has not passed its last probe."""
         asked_at = self._unanswered_since.get(endpoint)
-        if asked_at is None or time.monotonic() - asked_at < LATE_PROBE_S:
-            return None
-        return asked_at - QUIET_TIME_S
+        return None if asked_at is None else asked_at - QUIET_TIME_S
 
     async def wait(self, endpoint: Endpoint, work: Awaitable[T]) -> T:
         """Awaits one step of a request, or raises `SilentHostError`."""
@@ -73,12 +72,15 @@ class Watchdog:
             watch.limits.add(limit)
             watch.task = watch.task or loop.create_task(self._end_waits_if_lost(endpoint, watch))
 
-        timer = loop.call_later(QUIET_TIME_S, begin_watching)
+        # A caller that cancels each wait early would otherwise never notice a silent host.
+        delay_s = 0 if endpoint in self._has_cancelled_wait else QUIET_TIME_S
+        timer = loop.call_later(delay_s, begin_watching)
         try:
             async with limit:
                 result = await work
-            self._unanswered_since.pop(endpoint, None)
-            return result
+        except asyncio.CancelledError:
+            self._has_cancelled_wait.add(endpoint)
+            raise
         except TimeoutError:
             if not (watch and limit.expired()):
                 raise
@@ -90,6 +92,11 @@ class Watchdog:
                 watch.limits.remove(limit)
                 if not watch.limits and watch.task and watch.task.cancel():
                     del self._watches[loop, endpoint]
+        self._has_cancelled_wait.discard(endpoint)
+        # A host that is cut off still responds to some requests, so a probe under way decides.
+        if (loop, endpoint) not in self._watches:
+            self._unanswered_since.pop(endpoint, None)
+        return result
 
     async def _end_waits_if_lost(self, endpoint: Endpoint, watch: Watch) -> None:
         while not await self._is_lost(endpoint, watch):
@@ -137,11 +144,13 @@ class Watchdog:
 async def probe(endpoint: Endpoint) -> bool:
     """Returns whether a host can serve requests. For a host that hangs, it never returns."""
     # A draining host is not ready but still works, which a small read of its store shows.
-    for path in ["readyz", "v1/images/absent"]:
+    for path, limit_s in [("readyz", READINESS_TIME_S), ("v1/images/absent", None)]:
         try:
             request = httpx.Request("GET", f"{endpoint.url}/{path}")
-            async with aclosing(await endpoint.send(request)) as response:
+            async with asyncio.timeout(limit_s), aclosing(await endpoint.send(request)) as response:
                 await response.aread()
+        except TimeoutError:
+            continue
         except (httpx.TransportError, OSError, TidepoolError):
             return False
         if not response.is_server_error:

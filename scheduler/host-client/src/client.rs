@@ -42,6 +42,8 @@ pub const OWNER: HeaderName = HeaderName::from_static("tidepool-owner");
 pub const MASKED: HeaderName = HeaderName::from_static("tidepool-masked");
 /// The milliseconds for which a request has waited for a host that could answer it.
 pub const WAITED: HeaderName = HeaderName::from_static("tidepool-waited");
+/// Its client counts the time for which the entry host hangs or is cut off, and repeats the request.
+pub const COUNTS_WAITS: HeaderName = HeaderName::from_static("tidepool-counts-waits");
 /// In a response, it says whether an earlier request with the same key has made the change.
 pub const REPLAYED: HeaderName = HeaderName::from_static("tidepool-replayed");
 /// A host that does not answer within this time is skipped.

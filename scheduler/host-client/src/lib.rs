@@ -37,7 +37,8 @@ mod retry;
 
 pub use call::Call;
 pub use client::{
-    ACTOR, FORWARDED, HostClient, MASKED, OWNER, REPLAYED, TEAM, TOKEN, TOKEN_ID, WAITED,
+    ACTOR, COUNTS_WAITS, FORWARDED, HostClient, MASKED, OWNER, REPLAYED, TEAM, TOKEN, TOKEN_ID,
+    WAITED,
 };
 pub use connection::{Connection, Tunnel};
 pub use endpoint::{Certificate, Detour, Endpoint};

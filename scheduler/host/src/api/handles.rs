@@ -20,6 +20,8 @@ use crate::error::Result;
 use crate::host::Host;
 use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::{masks, owners};
+use crate::sandbox::Sandbox;
+use crate::sandbox::lost_time::ClientWait;
 
 pub(super) fn list_quiet_routes() -> OpenApiRouter<Arc<Host>> {
     OpenApiRouter::new().routes(routes!(take_over))
@@ -43,7 +45,9 @@ pub(super) async fn serve_handle(
     next: Next,
 ) -> Result<Response> {
     let Some(owner) = read_owner(request.headers()) else {
-        return Ok(count_wait(&host, &which, request, next).await);
+        let sandbox = host.sandboxes.guess(&which).ok();
+        let _wait = (sandbox.as_ref()).and_then(|own| count_wait(&host, own, &request));
+        return Ok(next.run(request).await);
     };
     let sandbox = host.sandboxes.resolve(&which).await?;
     owners::check_owner(&host, &sandbox, &owner).await?;
@@ -53,8 +57,8 @@ pub(super) async fn serve_handle(
     }
     // A description takes its own look.
     let is_description = names_only_sandbox(&request);
-    let _wait = is_awaited(&request).then(|| sandbox.begin_client_wait(&host));
-    let mut response = count_wait(&host, &which, request, next).await;
+    let _wait = count_wait(&host, &sandbox, &request);
+    let mut response = next.run(request).await;
     let said = if is_read && !is_description && sandbox.instance().is_some() {
         // A reward may be read from a file long after the last turn, and may wait for a thaw.
         match masks::look_at_mask(&host, &sandbox, masks::HANDLE_WAIT).await {
@@ -75,24 +79,19 @@ fn names_only_sandbox(request: &Request) -> bool {
     below.is_some_and(|rest| !rest.contains('/'))
 }
 
-/// Runs a request, and tells its sandbox that a client has waited for that time.
-async fn count_wait(
-    host: &Arc<Host>,
-    which: &SandboxRef,
-    request: Request,
-    next: Next,
-) -> Response {
-    let Ok(sandbox) = host.sandboxes.guess(which) else {
-        return next.run(request).await;
-    };
-    if !is_awaited(&request) {
+/// Tells a sandbox for how long a request has waited, and that its client waits from now on.
+fn count_wait<'a>(
+    host: &'a Arc<Host>,
+    sandbox: &'a Arc<Sandbox>,
+    request: &Request,
+) -> Option<ClientWait<'a>> {
+    if !is_awaited(request) {
         // Its header tells of the wait of an earlier request.
         sandbox.note_loss(host, read_waited(request.headers()));
-        return next.run(request).await;
+        return None;
     }
-    sandbox.note_loss(host, Arrival::of(&request).measure_wait(request.headers()));
-    let _wait = sandbox.begin_client_wait(host);
-    next.run(request).await
+    sandbox.note_loss(host, Arrival::of(request).measure_wait(request.headers()));
+    Some(sandbox.begin_client_wait(host))
 }
 
 /// Takes a sandbox over from earlier clients.

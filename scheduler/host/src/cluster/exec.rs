@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tidepool_basics::tasks;
 use tidepool_host_client::{Connection, Events, OWNER, WAITED, calls};
 use tidepool_proto::api::{ExecEvent, ExecRequest, Incident, Incidents, SandboxState};
@@ -39,6 +40,8 @@ const RETRY: Duration = Duration::from_millis(20);
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_millis(750);
 /// The [`SILENCE`] before the first response from a kept location, whose host may be long dead.
 const SILENCE_OF_KEPT: Duration = Duration::from_millis(200);
+/// After a hang, this daemon learns within this time that a client has left meanwhile.
+const LEAVING_TIME: Duration = Duration::from_millis(250);
 
 /// A command on its way to its sandbox.
 pub(crate) struct ExecRelay {
@@ -51,8 +54,11 @@ pub(crate) struct ExecRelay {
     owner: Option<String>,
     began: Instant,
     has_started: bool,
+    /// Whether the result or the client's leaving has yet to count a hang of this daemon.
+    counts_hang: bool,
+    is_counted_by_client: bool,
     /// `None` if no client waits for the command.
-    held: Option<HeldRequest>,
+    held: Arc<Mutex<Option<HeldRequest>>>,
     /// The first and the last time at which the command has started from its beginning.
     starts: Option<(Instant, Instant)>,
     /// The other host at which the command has started last, until its result.
@@ -85,35 +91,37 @@ impl ExecRelay {
             owner: None,
             began: Instant::now(),
             has_started: false,
-            held: None,
+            counts_hang: false,
+            is_counted_by_client: false,
+            held: Arc::default(),
             starts: None,
             runs_at: None,
         }
     }
 
     pub(crate) fn for_client(self, owner: Option<String>, held: HeldRequest) -> Self {
-        let held = Some(held);
         Self {
             owner,
-            held,
+            counts_hang: true,
+            is_counted_by_client: held.is_counted_by_client,
+            held: Arc::new(Mutex::new(Some(held))),
             ..self
         }
     }
 
     fn measure_wait(&self) -> Duration {
-        self.held
-            .as_ref()
-            .map_or(Duration::ZERO, HeldRequest::measure)
+        let held = self.held.lock();
+        held.as_ref().map_or(Duration::ZERO, HeldRequest::measure)
     }
 
-    fn end_wait(&mut self) {
-        self.held.iter_mut().for_each(HeldRequest::end);
+    fn end_wait(&self) {
+        self.held.lock().iter_mut().for_each(HeldRequest::end);
     }
 
-    fn begin_wait(&mut self, since: Instant) {
-        self.held
-            .iter_mut()
-            .for_each(|held| held.begin_again(since));
+    fn begin_wait(&self, since: Instant) {
+        if let Some(held) = &mut *self.held.lock() {
+            held.begin_again(since);
+        }
     }
 
     /// Only the relay knows how long the runs have taken that a failover has discarded.
@@ -127,17 +135,38 @@ impl ExecRelay {
     }
 
     /// The sandbox's host does not know that this daemon has hung with a result on its way.
-    fn judge_own_hang(&self) -> Option<Incident> {
-        self.held.as_ref()?;
+    async fn judge_own_hang(&mut self) -> Option<Incident> {
+        if !std::mem::take(&mut self.counts_hang) {
+            return None;
+        }
         let hang = (self.host.hangs).measure_since(self.began, Instant::now());
         let rest = self.began.elapsed().saturating_sub(hang);
-        judge_restarts(hang, rest, self.host.config.limit_lost_time())
+        let incident = judge_restarts(hang, rest, self.host.config.limit_lost_time())?;
+        let is_counted = self.is_counted_by_client
+            && (tokio::time::timeout(LEAVING_TIME, self.tx.closed()).await).is_ok();
+        (!is_counted).then_some(incident)
+    }
+
+    async fn take_delay(&mut self) -> Option<Incident> {
+        let hang = self.judge_own_hang().await;
+        self.take_lost_time().or(hang)
     }
 
     /// Sends events until the command has ended, on whichever host.
     pub(crate) async fn run(mut self) {
-        self.follow_command().await;
-        if let Some(incident) = self.take_lost_time() {
+        let (tx, held) = (self.tx.clone(), self.held.clone());
+        // The relay may wait for the store long after its client has left.
+        let end_wait_with_client = async move {
+            tx.closed().await;
+            drop(held.lock().take());
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            () = end_wait_with_client => {}
+            () = self.follow_command() => {}
+        }
+        if let Some(incident) = self.take_delay().await {
             mask_when_running(&self.host, &self.sandbox, incident);
         }
         drop(self.held);
@@ -301,6 +330,11 @@ impl ExecRelay {
         let mut started = false;
         loop {
             let heard_at = Instant::now();
+            let departure = async {
+                tokio::time::sleep(SILENCE).await;
+                self.begin_wait(heard_at);
+                wait_for_departure(&self.host, remote, Duration::ZERO).await
+            };
             let event = tokio::select! {
                 line = events.next_line() => match line.transpose() {
                     None => {
@@ -310,14 +344,8 @@ impl ExecRelay {
                     event => event,
                 },
                 () = self.tx.closed() => return Ok(Attempt::Done),
-                () = tokio::time::sleep(SILENCE) => {
-                    self.begin_wait(heard_at);
-                    match self.host.locator().is_still_there(remote).await {
-                        // Treat a sandbox that has left like a broken connection.
-                        Ok(false) => None,
-                        _ => continue,
-                    }
-                }
+                // Treat a sandbox that has left like a broken connection.
+                _ = departure => None,
             };
             // The answer from a kept location proves that its sandbox still has the name.
             if matches!(&event, Some(Ok(event)) if !matches!(event, ExecEvent::Error { .. })) {
@@ -373,7 +401,7 @@ impl ExecRelay {
             turn.mask = mask;
         }
         if let Some(ExecEvent::Exit { turn, .. }) = events.last_mut()
-            && let Some(incident) = self.take_lost_time().or_else(|| self.judge_own_hang())
+            && let Some(incident) = self.take_delay().await
         {
             if mask_sandbox(&self.host, &self.sandbox, incident.clone())
                 .await

@@ -10,16 +10,17 @@ use axum::http::request::Parts;
 use axum::http::{HeaderName, Method};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use tidepool_proto::ErrorKind;
 use tidepool_proto::api::RemoveQuery;
 use tidepool_proto::hosts::HostState;
+use tidepool_proto::{ErrorKind, ErrorReason};
 
-use crate::cluster::held_requests::{Arrival, HeldRequest, has_pending_report};
+use crate::cluster::held_requests::{Arrival, HeldRequest, has_pending_report, wait_for_departure};
 use crate::error::Result;
 use crate::host::Host;
 use crate::host::locator::{Location, RemoteSandbox};
 use crate::host::sandbox_ref::SandboxRef;
-use crate::membership::peers::FORWARDED;
+use crate::membership::Membership;
+use crate::membership::peers::{FORWARDED, PeerConnection};
 
 /// How long a request waits for a host that does not answer. A lost one has a successor by then.
 const WAIT: Duration = Duration::from_secs(10);
@@ -27,6 +28,8 @@ const WAIT: Duration = Duration::from_secs(10);
 const FAILOVER_WAIT: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_millis(50);
 const RESTART_POLL: Duration = Duration::from_millis(200);
+/// A host that has not taken a connection by then may hang, and may soon lose its sandbox.
+const CONNECT_PATIENCE: Duration = Duration::from_millis(200);
 /// The id to which the forwarding host has bound the name in the path.
 const BOUND_ID: HeaderName = HeaderName::from_static("tidepool-bound-id");
 
@@ -56,6 +59,18 @@ fn bind_request(mut request: Request, remote: &RemoteSandbox) -> Request {
     let id = remote.id.to_string().parse().expect("an id is ASCII");
     request.headers_mut().insert(BOUND_ID, id);
     request
+}
+
+/// Connects to the host of a sandbox, unless the sandbox leaves that host first.
+async fn connect_to_holder(
+    host: &Host,
+    membership: &Membership,
+    remote: &RemoteSandbox,
+) -> Result<PeerConnection> {
+    tokio::select! {
+        connection = membership.peers.connect(remote.addr) => connection,
+        moved = wait_for_departure(host, remote, CONNECT_PATIENCE) => Err(moved),
+    }
 }
 
 /// An announced restart ends in time, with a new daemon or with a failover.
@@ -110,7 +125,7 @@ pub(crate) async fn forward(
             }
             Err(e) => return e.into_response(),
         };
-        match membership.peers.connect(remote.addr).await {
+        match connect_to_holder(&host, membership, &remote).await {
             Ok(connection) => {
                 hand_over(&mut request);
                 let is_deletion = parameters.len() == 1 && asks_to_forget(&request);
@@ -171,11 +186,12 @@ async fn forward_when_settled(
                 return Ok(next.run(request).await);
             }
             Ok(moved @ Location::At(_)) if was_forwarded => return Err(moved.describe(which)),
-            Ok(Location::At(remote)) => match membership.peers.connect(remote.addr).await {
+            Ok(Location::At(remote)) => match connect_to_holder(host, membership, &remote).await {
                 Ok(connection) => {
                     held.hand_over(&mut request);
                     return connection.send(bind_request(request, &remote)).await;
                 }
+                Err(e) if e.reason == Some(ErrorReason::Moved) => e,
                 Err(e) if is_restarting(host, &remote).await => {
                     until = Instant::now() + FAILOVER_WAIT;
                     tokio::time::sleep(RESTART_POLL).await;

@@ -11,12 +11,13 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::middleware::Next;
 use axum::response::Response;
 use tidepool_basics::tasks;
-use tidepool_host_client::{WAITED, calls};
+use tidepool_host_client::{COUNTS_WAITS, WAITED, calls};
 use tidepool_proto::api::{Incident, Incidents};
 use tidepool_proto::hosts::LEASE;
 use tidepool_proto::mask::Disturbance;
 use tidepool_proto::{ErrorKind, ErrorReason};
 
+use crate::cluster::lease_keeper::find_late_renewal;
 use crate::context::Report;
 use crate::error::{HostError, Result};
 use crate::host::Host;
@@ -29,6 +30,8 @@ use crate::sandbox::unsaved::DETACHED;
 
 /// After so much silence, the store is asked whether the sandbox is still there.
 pub(super) const SILENCE: Duration = Duration::from_millis(1250);
+/// The store is then asked again after this pause, since the rest of the wait is lost time too.
+const DEPARTURE_POLL: Duration = Duration::from_millis(200);
 /// A longer time in a header counts as this.
 const LONGEST_WAIT: Duration = Duration::from_secs(24 * 3600);
 /// A shorter wait of a request that no host has got fits into the margin of the rule for slack.
@@ -46,12 +49,16 @@ pub(crate) struct Arrival(Instant);
 impl Arrival {
     /// Returns the whole wait of a request until now, whatever has held it up.
     pub(crate) fn measure_wait(self, headers: &HeaderMap) -> Duration {
-        self.0.elapsed().saturating_sub(ORDINARY_WAIT) + read_waited(headers)
+        measure_wait_since(self.0, read_waited(headers))
     }
 
     pub(crate) fn of(request: &Request) -> Self {
         (request.extensions().get().copied()).unwrap_or_else(|| Self(Instant::now()))
     }
+}
+
+fn measure_wait_since(since: Instant, before: Duration) -> Duration {
+    since.elapsed().saturating_sub(ORDINARY_WAIT) + before
 }
 
 /// The outermost middleware.
@@ -68,22 +75,37 @@ pub(crate) fn read_waited(headers: &HeaderMap) -> Duration {
     Duration::from_millis(ms.unwrap_or(0)).min(LONGEST_WAIT)
 }
 
+/// A client watches only its entry host.
+fn is_counted_by_client(headers: &HeaderMap) -> bool {
+    headers.contains_key(COUNTS_WAITS) && !headers.contains_key(FORWARDED)
+}
+
 /// Middleware that counts a hang of this daemon for each request which may have waited through it.
 /// A client that has left meanwhile counts too, since its time limit may have expired.
+///
+/// A client that counts its waits gets a refusal instead. Only that client knows for how long it has
+/// waited, and it may have gone to another host long ago.
 pub(crate) async fn count_hang(
     State(host): State<Arc<Host>>,
     mut request: Request,
     next: Next,
-) -> Response {
+) -> Result<Response> {
     let hang = host.hangs.measure_backlog(Instant::now());
+    if hang.is_zero() || !is_awaited(&request) {
+        return Ok(next.run(request).await);
+    }
+    if is_counted_by_client(request.headers()) {
+        let text = "this host has stood still, and the request may have waited for that time";
+        return Err(HostError::unavailable(ErrorReason::HostUnavailable, text));
+    }
     // After a longer hang, the sandbox has left, and the host that has forwarded a request counts.
     let is_stale = request.headers().contains_key(FORWARDED)
         && host.membership.as_ref().is_some_and(|own| !own.has_lease());
-    if hang > read_waited(request.headers()) && is_awaited(&request) && !is_stale {
+    if hang > read_waited(request.headers()) && !is_stale {
         let waited = HeaderValue::from(hang.as_millis() as u64);
         request.headers_mut().insert(WAITED, waited);
     }
-    next.run(request).await
+    Ok(next.run(request).await)
 }
 
 /// A renewal and a look at a sandbox hold no work up.
@@ -99,6 +121,7 @@ pub(crate) struct HeldRequest {
     sandbox: SandboxRef,
     /// The start of the wait here, and the wait before. `None` while a host works on the request.
     held: Option<(Instant, Duration)>,
+    pub(super) is_counted_by_client: bool,
 }
 
 impl HeldRequest {
@@ -112,6 +135,7 @@ impl HeldRequest {
             host: host.clone(),
             sandbox: sandbox.clone(),
             held: Some((arrival.0, read_waited(headers))),
+            is_counted_by_client: is_counted_by_client(headers),
         }
     }
 
@@ -122,10 +146,23 @@ impl HeldRequest {
     }
 
     pub(crate) fn measure(&self) -> Duration {
-        let measure = |(since, before): (Instant, Duration)| {
-            since.elapsed().saturating_sub(ORDINARY_WAIT) + before
-        };
+        let measure = |(since, before)| measure_wait_since(since, before);
         self.held.map_or(Duration::ZERO, measure)
+    }
+
+    /// Returns the part of the wait that the client has counted, because this host was silent.
+    fn measure_counted(&self) -> Duration {
+        let Some((since, _)) = self.held.filter(|_| self.is_counted_by_client) else {
+            return Duration::ZERO;
+        };
+        let hang = self.host.hangs.measure_since(since, Instant::now());
+        let cut_off = find_late_renewal(&self.host).unwrap_or_default();
+        // A wait begins with the last word of the sandbox's host, a little before the silence.
+        match hang.max(cut_off) {
+            silence if silence.is_zero() => silence,
+            silence if silence + SILENCE > since.elapsed() => self.measure(),
+            silence => silence,
+        }
     }
 
     /// Notes that a host has the request, and counts all further waits itself.
@@ -149,7 +186,7 @@ impl HeldRequest {
 
 impl Drop for HeldRequest {
     fn drop(&mut self) {
-        let waited = self.measure();
+        let waited = self.measure().saturating_sub(self.measure_counted());
         if waited >= self.host.config.limit_lost_time() {
             let incident = Disturbance::AbandonedRequest(waited).judge();
             mask_when_running(&self.host, &self.sandbox, incident);
@@ -278,12 +315,13 @@ pub(crate) async fn mask_sandbox(
 pub(super) async fn wait_for_departure(
     host: &Host,
     remote: &RemoteSandbox,
-    mut pause: Duration,
+    patience: Duration,
 ) -> HostError {
-    loop {
-        tokio::time::sleep(std::mem::replace(&mut pause, SILENCE)).await;
-        if let Ok(false) = host.locator().is_still_there(remote).await {
-            return HostError::unavailable(ErrorReason::Moved, "its host did not respond");
-        }
+    tokio::time::sleep(patience).await;
+    while let Some(membership) = &host.membership
+        && !matches!(host.locator().is_still_there(remote).await, Ok(false))
+    {
+        membership.pollers.pause(DEPARTURE_POLL).await;
     }
+    HostError::unavailable(ErrorReason::Moved, "its host did not respond")
 }

@@ -26,6 +26,8 @@ use crate::state::lease;
 /// The host ends its lease this much early, to allow for freezing and for clock drift.
 const MARGIN: Duration = Duration::from_millis(500);
 pub(crate) const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
+/// On a healthy host, the last answered renewal is younger than this.
+const OLDEST_RENEWAL: Duration = RENEWAL_INTERVAL.saturating_mul(2);
 /// A renewal without an answer is sent again after this, perhaps to another leader.
 const RENEWAL_TIMEOUT: Duration = Duration::from_millis(800);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -33,6 +35,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const LATENESS: Duration = Duration::from_millis(400);
 /// The reports tell of a late renewal for this long.
 const LATENESS_MEMORY: Duration = Duration::from_secs(1);
+
+/// Returns the age of the last answered renewal, if the next renewal is late.
+pub(crate) fn find_late_renewal(host: &Host) -> Option<Duration> {
+    let age = host.last_renewal.lock().map(|sent| sent.elapsed());
+    age.filter(|age| *age > OLDEST_RENEWAL)
+}
 
 pub(crate) struct LeaseKeeper {
     pub(crate) host: Arc<Host>,

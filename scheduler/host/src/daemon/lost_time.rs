@@ -11,7 +11,7 @@ use tidepool_runtime::Blocker;
 use tidepool_scheduler_core::lost_time::{Span, weigh_cpu_wait};
 
 use crate::clock::now_ms;
-use crate::cluster::lease_keeper::RENEWAL_INTERVAL;
+use crate::cluster::lease_keeper::find_late_renewal;
 use crate::host::Host;
 use crate::sandbox::Sandbox;
 use crate::state::hangs::PULSE;
@@ -19,8 +19,6 @@ use crate::state::lease::{self, HostLease};
 use crate::store::fetch_waits::Fetched;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// On a healthy host, the last answered renewal is younger than this.
-const OLDEST_RENEWAL: Duration = RENEWAL_INTERVAL.saturating_mul(2);
 
 pub(super) fn start_sharing_cpus(host: &Arc<Host>) {
     let (owner, runtime) = (Arc::downgrade(host), tokio::runtime::Handle::current());
@@ -68,8 +66,7 @@ pub(super) async fn keep_finding_waits(host: Arc<Host>) {
 
 /// A late renewal shows that the store or this daemon is slow, whichever step a request waits in.
 fn count_late_renewal(host: &Host) {
-    let age = host.last_renewal.lock().map(|sent| sent.elapsed());
-    if let Some(age) = age.filter(|age| *age > OLDEST_RENEWAL) {
+    if let Some(age) = find_late_renewal(host) {
         (list_running(host).iter()).for_each(|sandbox| sandbox.note_stall(age));
     }
 }

@@ -165,13 +165,9 @@ impl Sandbox {
         }
     }
 
-    /// Call this before a signal to a command. A restored background command would go on as if it
-    /// had got none, and its client would wait for its end.
+    /// Call this before a signal to a command. After a restore, the command would go on or start
+    /// anew as if it had got none, and its client would wait for its end.
     pub(crate) async fn note_signal(self: &Arc<Self>, host: &Arc<HostContext>, key: &str) {
-        let is_background = |own: &RunningCommand| own.key == key && own.is_background;
-        if !self.running_commands().lock().iter().any(is_background) {
-            return;
-        }
         let (host, this, key) = (host.clone(), self.clone(), key.to_owned());
         let noted = tasks::spawn(async move {
             let state = &mut *this.lock_turn_state().await;

@@ -1,12 +1,12 @@
-//! Requests through a host that remembers an earlier sandbox of the same name.
+//! Requests through a host that remembers an earlier sandbox of a name, or a sandbox that has left.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 
 use serde_json::{Value, json};
-use tidepool_cluster_tests::Fleet;
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::{id_of, stdout_of};
+use tidepool_cluster_tests::{Fleet, wait_until};
 
 /// Lets host 0 get to know a sandbox of host 1, which then makes another one of that name.
 fn reuse_name(fleet: &Fleet, name: &str, make: &[&str]) -> Value {
@@ -100,4 +100,20 @@ fn key_that_another_request_has_taken_meanwhile_is_an_error() {
     host.api()
         .ask_with("idempotency-key", "end", removal)
         .unwrap();
+}
+
+#[test]
+fn removal_that_reaches_the_earlier_host_after_a_move_leaves_no_instance() {
+    let fleet = Fleet::new(2);
+    let (earlier, later) = (fleet.host(0), fleet.host(1));
+    let created = earlier.cli(["sandbox", "create", "a", "small", "--host=host-0"]);
+    let id = id_of(&created.json());
+    earlier.cli(["sandbox", "move", "a", "host-1"]).json();
+    // A host answers a forwarded request itself, as it does one that has waited for the move.
+    let removal = calls::remove_sandbox("a", true);
+    let late = earlier.api().ask_with("tidepool-forwarded", "1", removal);
+    assert!(late.is_err(), "the other host still runs the sandbox");
+    later.exec("a", "touch /kept");
+    earlier.cli(["sandbox", "rm", "--forget", "a"]).json();
+    wait_until("it has ended", || !later.sandbox_dir(&id).exists());
 }

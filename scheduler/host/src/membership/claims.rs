@@ -29,7 +29,8 @@ impl Claims {
         needs: &[String],
         reason: &str,
     ) -> Result<u64> {
-        self.claim(sandbox, needs, reason, false).await
+        let claimed = self.claim(sandbox, needs, reason).await?;
+        Ok(claimed.map_or(0, |assignment| assignment.version))
     }
 
     /// As [`Self::claim_sandbox`], for a sandbox without an assignment. Only such a claim shows
@@ -40,7 +41,16 @@ impl Claims {
         needs: &[String],
         reason: &str,
     ) -> Result<u64> {
-        self.claim(sandbox, needs, reason, true).await
+        let Some(assignment) = self.claim(sandbox, needs, reason).await? else {
+            return Ok(0);
+        };
+        if assignment.version == 1 && assignment.needs != needs {
+            // Such a store would offer the sandbox to every host.
+            self.forget_assignment(sandbox).await?;
+            let text = "a store node of an older release ignores needs; upgrade all nodes first";
+            return Err(HostError::conflict(text));
+        }
+        Ok(assignment.version)
     }
 
     async fn claim(
@@ -48,10 +58,9 @@ impl Claims {
         sandbox: SandboxId,
         needs: &[String],
         reason: &str,
-        is_new: bool,
-    ) -> Result<u64> {
+    ) -> Result<Option<Assignment>> {
         let Some(membership) = &self.membership else {
-            return Ok(0);
+            return Ok(None);
         };
         if !membership.has_lease() {
             return Err(HostError::unavailable(
@@ -64,20 +73,12 @@ impl Claims {
             .assign_with_needs(sandbox, needs, membership.id(), reason, true)
             .await?;
         let assignment = assigned.assignment.unwrap_or_default();
-        if is_new && assignment.version == 1 && assignment.needs != needs {
-            // Such a store would offer the sandbox to every host.
-            self.client
-                .forget_sandbox(membership.id(), &assignment)
-                .await?;
-            let text = "a store node of an older release ignores needs; upgrade all nodes first";
-            return Err(HostError::conflict(text));
-        }
         // The store accepts the claim of a holder also while the old host still runs the sandbox.
         if !assignment.leaving.is_empty() {
             let text = format!("sandbox {sandbox} is still moving here; try again");
             return Err(HostError::conflict(text));
         }
-        Ok(assignment.version)
+        Ok(Some(assignment))
     }
 
     /// Returns whether the cluster keeps a sandbox running.

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use tidepool_proto::TurnNo;
+use tidepool_proto::{ErrorKind, TurnNo};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use crate::clock::now_ms;
 use crate::error::{Context, Result};
 use crate::host::Host;
+use crate::host::locator::Location;
 use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::call_gaps::{CallGap, GapSearch};
 use crate::operations::give_up::{Processes, cut_calls, save_in_gap};
@@ -138,6 +139,8 @@ pub(crate) async fn remove_sandbox(
         {
             // Other hosts may have run it meanwhile, and the store refuses an old epoch.
             state.epoch = known.epoch;
+            // An arrival after this check changes the epoch again.
+            refuse_moved(host, &sandbox).await?;
         }
         delete_sandbox(host, &sandbox, &mut state).await
     } else {
@@ -146,11 +149,22 @@ pub(crate) async fn remove_sandbox(
     }
 }
 
+/// Fails if a move has ended while a removal waited. The new host would keep the sandbox running.
+async fn refuse_moved(host: &Host, sandbox: &Sandbox) -> Result<()> {
+    let which = SandboxRef::from(sandbox.id);
+    match host.locator().locate_sandbox(&which).await {
+        Ok(moved @ Location::At(_)) => Err(moved.describe(&which)),
+        Err(e) if e.kind == ErrorKind::Unavailable => Err(e),
+        _ => Ok(()),
+    }
+}
+
 /// Deletes a sandbox whose volumes get its last files.
 async fn remove_writer(host: &Host, sandbox: &Sandbox) -> Result<()> {
     let mut state = commit_last_changes(host, sandbox).await;
     dismiss(host, sandbox);
     if state.running.is_none() {
+        refuse_moved(host, sandbox).await?;
         fence_others(host, sandbox, &mut state).await?;
     }
     delete_sandbox(host, sandbox, &mut state).await

@@ -125,7 +125,7 @@ class Watchdog:
                 if has_better or watch.is_hopeless:
                     return True
         finally:
-            own.cancel()
+            cancel_probe(own)
 
     async def _has_working_host(self, besides: Endpoint) -> bool:
         hosts = self._hosts.list_in_order()
@@ -138,7 +138,12 @@ class Watchdog:
             return False
         finally:
             for other in others:
-                other.cancel()
+                cancel_probe(other)
+
+
+def cancel_probe(task: asyncio.Task[bool]) -> None:
+    # anyio logs an error if data arrives in the loop's round of a cancellation. Timers come later.
+    task.get_loop().call_later(0, task.cancel)
 
 
 async def probe(endpoint: Endpoint) -> bool:

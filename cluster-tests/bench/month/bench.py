@@ -1,7 +1,5 @@
 """Measures a cluster after a month of training, with the shortcuts of Linux 6.1. Needs root.
 
-docs/benchmarks.md has the results.
-
 parts:
   ages     an old cluster beside a young one: the bytes of an idle host, and the cost of requests
   heap     the memory that daemons keep for removed episodes

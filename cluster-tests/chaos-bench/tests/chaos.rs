@@ -33,7 +33,7 @@ fn few_steps_of_one_seed_lose_nothing() {
 #[test]
 fn random_operations_and_faults_lose_nothing() {
     if std::env::var_os("TIDEPOOL_LONG").is_some() {
-        return expect_no_violation(&format!("--seeds=0..{SEEDS}"));
+        return expect_no_violation(&format!("--seeds=0..{SEEDS} --jobs=2"));
     }
     let turn = std::env::var("TIDEPOOL_TEST_TURN").unwrap_or("0".into());
     let first = 2 * turn.parse::<u64>().expect("the turn is a number") % SEEDS;

@@ -94,6 +94,36 @@ choose_rust() {
     fi
 }
 
+# Makes sure that the path has Node.js and npm, in the version of ops/console/package.json or newer.
+# Where they are missing, micromamba installs them into the cache.
+choose_node() {
+    local major dir
+    major="$(promised_node)"
+    have npm && version_at_least "$(node --print process.versions.node)" "$major" && return 0
+    dir="$(install_from_conda_forge "nodejs-$major" "nodejs=$major")" ||
+        die "Node.js $major or newer with npm is needed: install it, or install micromamba"
+    PATH="$dir:$PATH"
+}
+
+# install_from_conda_forge NAME PACKAGE: installs into the cache once, and prints the directory of the programs.
+install_from_conda_forge() (
+    dir="$TIDEPOOL_CACHE/$1"
+    mkdir -p "$TIDEPOOL_CACHE"
+    exec 9>"$TIDEPOOL_CACHE/.$1.lock"
+    flock 9
+    # An installation cannot be renamed into place, so a file marks it as complete.
+    if [ ! -f "$dir/complete" ]; then
+        have micromamba || exit 1
+        work="$(mktemp -d "$TIDEPOOL_CACHE/.$1.XXXXXX")"
+        trap 'rm -rf "$work"' EXIT
+        rm -rf "$dir"
+        micromamba create --quiet --yes --root-prefix "$work" --prefix "$dir" \
+            --channel conda-forge --override-channels "$2" >&2 || exit 1
+        touch "$dir/complete"
+    fi
+    printf '%s\n' "$dir/bin"
+)
+
 # Gives a further checkout the compiled dependencies of the first, and deletes the directories of
 # checkouts that are gone.
 seed_target_dir() {
@@ -105,7 +135,7 @@ seed_target_dir() {
     mkdir -p "$CARGO_TARGET_DIR"
     # Cargo holds this lock while it builds.
     flock "$first/.cargo-lock" rsync --archive --hard-links --exclude '*tidepool[-_]*' \
-        --include=/debug/{.fingerprint,build,deps} --exclude '/debug/*' "$first" "$CARGO_TARGET_DIR"
+        --include=/debug/build --exclude '/debug/*' "$first" "$CARGO_TARGET_DIR"
 }
 
 # Removes what another checkout has built in this target directory; dependencies stay. Cargo compares the times
@@ -138,6 +168,9 @@ version_at_least() { [ "$(printf '%s\n%s\n' "$2" "$1" | sort -V | head -n 1)" = 
 
 # Prints the oldest version of Rust that builds Tidepool. rust-toolchain.toml pins the same version.
 promised_rust() { sed -n 's/^rust-version = "\(.*\)"$/\1/p' "$TIDEPOOL_ROOT/Cargo.toml"; }
+
+# Prints the oldest major version of Node.js for the console's tools and the tests.
+promised_node() { sed -n 's/^ *"node": ">=\([0-9]*\)"$/\1/p' "$TIDEPOOL_OPS/console/package.json"; }
 
 # check_criu PROGRAM: prints its version. If it cannot be used, prints the reason and fails.
 check_criu() {

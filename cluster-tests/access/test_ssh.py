@@ -28,6 +28,16 @@ while is_child:
         peer.sendall(peer.makefile("rb").read().upper())' >/dev/null 2>&1"""
 
 
+def test_client_may_insist_on_its_algorithms(member, box):
+    for option in [
+        "KexAlgorithms=diffie-hellman-group14-sha256",
+        "KexAlgorithms=diffie-hellman-group16-sha512",
+        "Ciphers=aes128-ctr",
+        "Ciphers=aes256-gcm@openssh.com",
+    ]:
+        assert member.run(f"ssh -o ControlPath=none -o {option} {box}.tidepool echo in") == "in\n"
+
+
 def test_command_has_its_streams_user_and_exit_code(member, box):
     assert member.execute(box, "find /usr -name sshd -o -name sftp-server") == ""
     line = f"ssh -o SetEnv=A=b {box}.tidepool 'cat; echo $A $PWD $0 >&2; exit 7'"

@@ -1,15 +1,12 @@
 // Every offered call of the JavaScript SDK. `await box()` is the sandbox, perhaps just killed.
 
 import { deepStrictEqual as equal, ok, rejects } from 'node:assert'
-import { webcrypto } from 'node:crypto'
 import { once } from 'node:events'
 import http from 'node:http'
 import net from 'node:net'
 import { test } from 'node:test'
 import { setTimeout as sleep } from 'node:timers/promises'
 
-// The Node.js of Debian 12 lacks this global.
-globalThis.crypto ??= webcrypto
 const { Sandbox, NotFoundError, TimeoutError } = await import(process.env.TIDEPOOL_TEST_E2B_MODULE)
 
 const HOUR = 3_600_000

@@ -65,9 +65,9 @@ use std::sync::OnceLock;
 /// Finds a program of this workspace in the target directory of the running test.
 pub fn program(name: &str) -> PathBuf {
     let me = std::env::current_exe().expect("the path of the running program");
-    // Programs lie in target/debug, tests in target/debug/deps.
-    let mut paths = me.ancestors().skip(1).take(2).map(|dir| dir.join(name));
-    paths.find(|path| path.exists()).unwrap_or_else(|| {
+    // Programs lie in target/debug, tests in target/debug/build/PACKAGE/HASH/out.
+    let mut paths = me.ancestors().skip(1).take(5).map(|dir| dir.join(name));
+    paths.find(|path| path.is_file()).unwrap_or_else(|| {
         panic!(
             "{name} is not beside {}: run `cargo build --workspace` first",
             me.display()

@@ -22,7 +22,6 @@ use crate::script::SLOTS;
 const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the inside of the sandbox.
-#[must_use]
 pub fn run() -> ExitCode {
     run_inside(|inside| {
         add_mounts(inside)?;

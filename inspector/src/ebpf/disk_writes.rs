@@ -72,7 +72,7 @@ impl DiskLog {
     pub(super) fn add_disk(&mut self, dev: u32) -> Result<DiskId, MapError> {
         self.last_id = self.last_id.wrapping_add(1);
         let id = DiskId(self.last_id);
-        self.watched.insert(dev, [u64::from(id.0), 0, 0], 0)?;
+        self.watched.insert(&dev, &[u64::from(id.0), 0, 0], 0)?;
         self.disks.retain(|_, disk| disk.dev != dev);
         self.disks.entry(id).or_default().dev = dev;
         Ok(id)

@@ -90,7 +90,7 @@ impl HostWrites {
 
     /// Reports changes under this upper to a sandbox.
     pub(crate) fn add_upper(&mut self, upper: UpperRoot, cell: CellIndex) -> Result<(), MapError> {
-        self.uppers.insert(upper.to_key(), cell.to_key(), 0)?;
+        self.uppers.insert(&upper.to_key(), &cell.to_key(), 0)?;
         self.devices.push(upper.dev);
         self.publish_devices();
         // Last: inodes that are remembered from now on were searched for with this upper known.

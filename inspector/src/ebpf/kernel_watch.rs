@@ -39,7 +39,7 @@ impl KernelWatch {
         );
         let mut loader = EbpfLoader::new();
         loader
-            .btf(Some(kernel.btf()))
+            .btf(kernel.btf())
             .override_global("DISK", &disk, true);
         let mut ebpf = loader.load(OBJECT)?;
         for (function, program) in ebpf.programs_mut() {

@@ -109,7 +109,7 @@ fn create_maps(
     // Twice the quota of one sandbox, so that the others keep room.
     let log_bytes = options.max_dirty_inodes.saturating_mul(2 * LOG_ENTRY_BYTES);
     EbpfLoader::new()
-        .btf(Some(btf))
+        .btf(btf)
         .verifier_log_level(choose_log_level())
         .override_global("SIGNAL_PENDING", &find_signal_mask(), true)
         .map_max_entries("WATCHED", options.max_sandboxes.max(1))

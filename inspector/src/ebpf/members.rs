@@ -107,7 +107,9 @@ impl MemberReader {
         if state.from != Some(from) {
             let mut walk: Walk = [0; _];
             walk[0] = from;
-            lock(&self.iterator.walks).insert(self.slot, walk, 0).ok()?;
+            lock(&self.iterator.walks)
+                .insert(&self.slot, &walk, 0)
+                .ok()?;
             state.from = Some(from);
         }
         Some(())

@@ -284,7 +284,7 @@ impl LoadedProbes {
 
     fn run_task_iterator(&mut self, slot: u32) -> Result<File, InspectorError> {
         self.wanted_slot
-            .set(0, slot, 0)
+            .set(0, &slot, 0)
             .map_err(|e| InspectorError::kernel(CANNOT_LIST_TASKS, e))?;
         let iterator: &mut Iter = get_program(&mut self.ebpf, TASK_ITERATOR)?;
         let link = iterator.attach().and_then(|id| iterator.take_link(id));

@@ -121,7 +121,7 @@ impl SyscallCounts {
         self.remove_old_entries();
         let id = WatchId(self.next);
         self.watched
-            .insert(slot, [first_word(id.0), 0], 0)
+            .insert(&slot, &[first_word(id.0), 0], 0)
             .map_err(|e| InspectorError::kernel(CANNOT_COUNT, e))?;
         self.next += 1;
         self.live.insert(slot, id);

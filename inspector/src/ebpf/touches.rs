@@ -97,7 +97,7 @@ impl TouchProbes {
             serial: self.serial,
             skipped_hooks: self.count_skipped_hooks()?,
         };
-        let inserted = self.watches.insert(ticket.pid_ns, value, 0);
+        let inserted = self.watches.insert(&ticket.pid_ns, &value, 0);
         inserted.map_err(|e| InspectorError::kernel(FAILED, e))?;
         self.live.insert(ticket.pid_ns, ticket);
         self.attach().inspect_err(|_| self.end(ticket))?;

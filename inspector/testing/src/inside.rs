@@ -56,7 +56,6 @@ pub fn is_inside() -> bool {
 }
 
 /// Creates the sandbox and runs its first process. Needs a program with a single thread.
-#[must_use]
 pub fn run_inside(first_process: impl FnOnce(&Inside) -> Result<()>) -> ExitCode {
     match create_sandbox(first_process) {
         Ok(()) => ExitCode::SUCCESS,

@@ -165,7 +165,7 @@ pub(crate) const fn flexible(name: &'static str) -> Column {
 /// Formats a plain table with a header line and two spaces between columns.
 pub(crate) fn table(columns: &[Column], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING);
+    table.load_style(presets::NOTHING);
     table.set_header(columns.iter().map(|c| c.name));
     for cells in rows {
         let mut row = comfy_table::Row::from(cells);

@@ -1,7 +1,6 @@
 //! The streamable HTTP transport. Each request has a team's token, and acts with its rights alone.
 //! The server keeps no sessions. The id of a session only lets a cancellation find its call.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +31,7 @@ const MAX_NOTICE_BYTES: u64 = 64 << 10;
 const SESSION: &str = "mcp-session-id";
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-type Reply = Response<BoxBody<Bytes, Infallible>>;
+type Reply = Response<BoxBody<Bytes, !>>;
 
 /// Serves all clients that connect. `hosts` gives the addresses, and none of its own rights.
 pub async fn serve_http(listener: TcpListener, hosts: HostClient, settings: Settings) {
@@ -47,7 +46,7 @@ pub async fn serve_http(listener: TcpListener, hosts: HostClient, settings: Sett
         let (hosts, calls) = (hosts.clone(), calls.clone());
         let service = service_fn(move |request: Request<Incoming>| {
             let reply = answer(request, hosts.clone(), settings, calls.clone());
-            async move { Ok::<_, Infallible>(reply.await) }
+            async move { Ok::<_, !>(reply.await) }
         });
         let mut http = hyper::server::conn::http1::Builder::new();
         // With a timer, a client that sends no request is dropped after 30 s.

@@ -1,6 +1,5 @@
 //! The handler of the protocol's requests, and the transport over stdio.
 
-use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
@@ -83,9 +82,9 @@ fn explain(error: &ClientError) -> String {
 }
 
 /// Tells a client with a progress token that its call goes on, so that it extends its time-out.
-async fn report_progress(context: &RequestContext<RoleServer>) -> Infallible {
+async fn report_progress(context: &RequestContext<RoleServer>) -> ! {
     let Some(token) = context.meta.get_progress_token() else {
-        return std::future::pending().await;
+        std::future::pending::<!>().await
     };
     let mut seconds = 0.0;
     loop {
@@ -132,7 +131,7 @@ impl ServerHandler for McpServer {
         let arguments = Value::Object(request.arguments.unwrap_or_default());
         let called = tokio::select! {
             called = (entry.call)(arguments, caller) => called,
-            never = report_progress(&context) => match never {},
+            never = report_progress(&context) => never,
         };
         // A failure is a result too, so that the model reads it and can react.
         let result = match called {

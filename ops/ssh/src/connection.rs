@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use russh::keys::PrivateKey;
 use russh::keys::ssh_key::private::Ed25519Keypair;
-use russh::keys::{PrivateKey, PublicKey};
-use russh::server::{Auth, ChannelOpenHandle, Config, Handler, Msg, Session};
-use russh::{Channel, ChannelId, Disconnect, Pty};
+use russh::server::{Auth, ChannelOpenHandle, Config, Handler, Msg, Session, VerifiedPublicKey};
+use russh::{Channel, ChannelId, Disconnect, Pty, kex};
 use tidepool_basics::tasks;
 use tidepool_host_client::ClientError;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -25,6 +25,13 @@ const WINDOW_BYTES: u32 = 512 << 10;
 /// With a large backlog, the client may send so much for each pause. `russh` cannot close a window.
 const SLOW_WINDOW_BYTES: u32 = 256;
 const SLOW_PAUSE: Duration = Duration::from_millis(20);
+/// A client may insist on one of these key exchanges, which `russh` does not offer by default.
+const LARGE_GROUPS: [kex::Name; 4] = [
+    kex::DH_G18_SHA512,
+    kex::DH_G17_SHA512,
+    kex::DH_G16_SHA512,
+    kex::DH_G15_SHA512,
+];
 
 /// The reason why a connection has failed.
 #[derive(Debug, thiserror::Error)]
@@ -44,13 +51,14 @@ pub async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> Result<(), SshError> {
     let key = Ed25519Keypair::from_seed(&rand::random::<[u8; 32]>());
-    let config = Config {
-        keys: vec![PrivateKey::from(key)],
-        window_size: WINDOW_BYTES,
-        event_buffer_size: 64,
-        inactivity_timeout: None,
-        ..Config::default()
-    };
+    let mut config = Config::default();
+    config.keys = vec![PrivateKey::from(key)];
+    config.preferred.kex.to_mut().extend(LARGE_GROUPS);
+    config.window_size = WINDOW_BYTES;
+    // Each forwarded connection is a channel, and only the user's own client opens channels.
+    config.max_channels = usize::MAX;
+    config.event_buffer_size = 64;
+    config.inactivity_timeout = None;
     let connection = Connection {
         to,
         login: None,
@@ -93,7 +101,11 @@ impl Handler for Connection {
         self.auth_none(user).await
     }
 
-    async fn auth_publickey(&mut self, user: &str, _: &PublicKey) -> Result<Auth, SshError> {
+    async fn auth_publickey(
+        &mut self,
+        user: &str,
+        _: VerifiedPublicKey<'_>,
+    ) -> Result<Auth, SshError> {
         self.auth_none(user).await
     }
 

@@ -1,6 +1,5 @@
 //! Forwarded ports: into the sandbox for `ssh -L` and `-D`, and out of it for `ssh -R`.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 
@@ -158,7 +157,7 @@ impl Listener {
         host: &str,
         client: &Handle,
         flow: &Arc<Flow>,
-    ) -> Result<Infallible> {
+    ) -> Result<!> {
         loop {
             let temporary = self.read_port().await?;
             // After either failure, the caller in the sandbox finds its connection closed.

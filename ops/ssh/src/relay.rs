@@ -1,6 +1,5 @@
 //! Passes the input, the signals and the terminal sizes of a channel to a running command.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::io;
 use std::time::Duration;
@@ -45,7 +44,7 @@ pub(crate) async fn pass_input(
                 let _ = pieces.send(piece).await;
             }
         }
-        pending::<Infallible>().await
+        pending::<!>().await
     };
     let watch = async {
         if let Ok(Err(e)) = upload.await {
@@ -57,7 +56,7 @@ pub(crate) async fn pass_input(
         pending().await
     };
     tokio::select! {
-        never = feed => match never {},
+        never = feed => never,
         error = watch => error,
     }
 }
@@ -68,7 +67,7 @@ pub(crate) async fn pass_requests(
     request: &ExecRequest,
     requests: &mut UnboundedReceiver<ChannelMsg>,
     size: &mut Option<Resize>,
-) -> Infallible {
+) -> ! {
     let (sandbox, key) = (&login.to.sandbox, &request.key);
     while let Some(message) = requests.recv().await {
         let call = match message {

@@ -138,7 +138,7 @@ async fn run_on_pipes(
     tokio::select! {
         ended = pass_output(command, &channel.output) => ended,
         error = pass_input(login, request, &mut channel.input) => Err(error),
-        never = pass_requests(login, request, &mut channel.requests, &mut size) => match never {},
+        never = pass_requests(login, request, &mut channel.requests, &mut size) => never,
     }
 }
 

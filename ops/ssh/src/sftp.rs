@@ -1,7 +1,6 @@
 //! An SFTP session. Its server in the sandbox runs only while the client uses it, and a reply that
 //! confirms a change waits for a checkpoint. See `docs/design/99-ssh-and-mcp.md`.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::time::{Duration, Instant};
 
@@ -86,7 +85,7 @@ impl Server<'_> {
         let requests = async {
             *has_input_ended = self.pass_requests(&mut channel.input, &to_server).await?;
             let _ = to_server.send(Input::End);
-            pending::<Result<Infallible>>().await
+            pending::<Result<!>>().await
         };
         tokio::select! {
             ended = self.pass_replies(command, epoch, &channel.output) => ended,

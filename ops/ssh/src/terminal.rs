@@ -80,7 +80,7 @@ impl<'a> Terminal<'a> {
         tokio::select! {
             ended = show_output(&mut command, &channel.output, &mut self.shown) => ended,
             error = pass_input(login, request, &mut channel.input) => Err(error),
-            never = sizes => match never {},
+            never = sizes => never,
         }
     }
 

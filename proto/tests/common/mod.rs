@@ -227,7 +227,7 @@ fn any_meta() -> impl Strategy<Value = Meta> {
         inode,
         origin,
         times,
-        reserved: (bounds.chunks_exact(2).filter(|_| times.is_some()))
+        reserved: (bounds.as_chunks::<2>().0.iter().filter(|_| times.is_some()))
             .map(|pair| pair[0]..pair[1])
             .collect(),
     });

@@ -69,7 +69,7 @@ impl WorkWatch {
     /// Begins anew after a capture, which has seen `captured`. `was_asked` is false for a
     /// checkpoint that the host has taken by itself.
     pub fn begin(&mut self, captured: Option<WorkSample>, was_asked: bool, now: u64) {
-        let spent = Some(std::mem::take(&mut self.spent)).filter(|_| !was_asked);
+        let spent = (!was_asked).then(|| std::mem::take(&mut self.spent));
         *self = Self {
             began_at: now,
             active_at: now,

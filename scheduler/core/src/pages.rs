@@ -33,10 +33,8 @@ impl Hasher for NameHasher {
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        for part in bytes.chunks_exact(8).take(1) {
-            let mut first = [0; 8];
-            first.copy_from_slice(part);
-            self.0 ^= u64::from_le_bytes(first);
+        if let Some(first) = bytes.first_chunk() {
+            self.0 ^= u64::from_le_bytes(*first);
         }
     }
 
@@ -265,8 +263,8 @@ impl<'a> PagePacker<'a> {
             self.partial = page;
             self.partial.clear();
         }
-        let pages = data.chunks_exact(PAGE);
-        self.partial.extend_from_slice(pages.remainder());
+        let (pages, rest) = data.as_chunks::<PAGE>();
+        self.partial.extend_from_slice(rest);
         for page in pages {
             self.pack_page(page, emit)?;
         }

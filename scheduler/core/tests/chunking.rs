@@ -1,7 +1,6 @@
 //! Chunking depends on the bytes alone, keeps holes, and reuses unchanged chunks.
 
 use std::collections::{BTreeMap, HashSet};
-use std::convert::Infallible;
 
 use proptest::prelude::*;
 use tidepool_proto::codec::Linked;
@@ -28,9 +27,7 @@ fn noise(seed: u64, len: usize) -> Vec<u8> {
 struct Emitted(BTreeMap<ChunkName, Vec<u8>>);
 
 impl Emitted {
-    fn emit(
-        &mut self,
-    ) -> impl FnMut(ChunkName, &[u8], &[ChunkName]) -> Result<(), Infallible> + '_ {
+    fn emit(&mut self) -> impl FnMut(ChunkName, &[u8], &[ChunkName]) -> Result<(), !> + '_ {
         |name, plain, links| {
             assert_eq!(key().name_linked(plain, links), name);
             self.0.insert(name, plain.to_vec());
@@ -93,7 +90,7 @@ proptest! {
                 prop_assert!(end.is_multiple_of(BLOCK as u64) || end == bytes.len() as u64);
             } else {
                 let first = (at as usize).next_multiple_of(BLOCK);
-                for block in bytes[first.min(end as usize)..end as usize].chunks_exact(BLOCK) {
+                for block in bytes[first.min(end as usize)..end as usize].as_chunks::<BLOCK>().0 {
                     prop_assert!(!is_zero(block));
                 }
             }
@@ -107,7 +104,7 @@ proptest! {
         let (expected, _) = chunk_whole(&bytes);
         let key = key();
         let mut chunker = Chunker::new(&key);
-        let mut none = |_: ChunkName, _: &[u8], _: &[ChunkName]| Ok::<(), Infallible>(());
+        let mut none = |_: ChunkName, _: &[u8], _: &[ChunkName]| Ok::<(), !>(());
         let (mut left, mut cuts) = (&bytes[..], cuts.into_iter().cycle());
         while !left.is_empty() {
             let n = cuts.next().unwrap_or(left.len()).clamp(1, left.len());
@@ -152,7 +149,7 @@ fn recipe_chunks_link_to_the_chunks_they_name() {
         let mut emit = |name: ChunkName, plain: &[u8], of: &[ChunkName]| {
             assert_eq!(key().name_linked(plain, of), name);
             links.insert(name, of.to_vec());
-            Ok::<(), Infallible>(())
+            Ok::<(), !>(())
         };
         store_blob(&key(), &recipe.encode_linked(), &mut emit).unwrap();
         links

@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
 use proptest::prelude::*;
 use tidepool_proto::api::ChangeKind;
@@ -60,7 +59,7 @@ fn run(a: &Model, b: &Model, limit: usize) -> (TreeDiff, usize) {
     let x = nodes.borrow_mut().root(a);
     let y = nodes.borrow_mut().root(b);
     let found = diff(&x, &y, limit, |blob| {
-        Ok::<TreeNode, Infallible>(nodes.borrow_mut().load(blob))
+        Ok::<TreeNode, !>(nodes.borrow_mut().load(blob))
     })
     .unwrap();
     let loads = nodes.borrow().loads;

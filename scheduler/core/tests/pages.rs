@@ -1,7 +1,6 @@
 //! Memory images: packed images are restored exactly, and known pages are not packed again.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
 use proptest::prelude::*;
 use tidepool_proto::recipe::{Recipe, Segment};
@@ -27,7 +26,7 @@ fn page(n: u16) -> Vec<u8> {
 fn dump(index: &mut PageIndex, store: &mut Store, images: &[Vec<u8>]) -> (Vec<Recipe>, PackStats) {
     let key = key();
     let mut packer = PagePacker::new(&key, index);
-    let mut emit = |name: ChunkName, plain: &[u8], _: &[ChunkName]| -> Result<(), Infallible> {
+    let mut emit = |name: ChunkName, plain: &[u8], _: &[ChunkName]| -> Result<(), !> {
         assert_eq!(key.name(plain), name);
         assert!(!plain.is_empty() && plain.len() <= MAX_CHUNK_LEN);
         store.insert(name, plain.to_vec());

@@ -1,7 +1,6 @@
 //! Chunking only the changed blocks of a file, on a simulated disk.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::ops::Range;
 
 use proptest::prelude::*;
@@ -70,9 +69,7 @@ impl File {
     }
 }
 
-fn collect(
-    chunks: &mut Chunks,
-) -> impl FnMut(ChunkName, &[u8], &[ChunkName]) -> Result<(), Infallible> {
+fn collect(chunks: &mut Chunks) -> impl FnMut(ChunkName, &[u8], &[ChunkName]) -> Result<(), !> {
     |name, plain, _| {
         chunks.insert(name, plain.to_vec());
         Ok(())

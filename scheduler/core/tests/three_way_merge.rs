@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
 use proptest::prelude::*;
 use tidepool_proto::api::{ChangeKind, MergeSide};
@@ -31,7 +30,7 @@ fn merge_nodes(
         ours: &ours,
         theirs: &theirs,
     };
-    let load = |blob: &_| Ok::<_, Infallible>(nodes.borrow_mut().load(blob));
+    let load = |blob: &_| Ok::<_, !>(nodes.borrow_mut().load(blob));
     merge(image, uppers, Roots::One, prefer, load).unwrap()
 }
 

@@ -3,7 +3,6 @@
 //!
 //! Nothing of it lies in the sandbox, so it is in no checkpoint, and each fork has its own answers.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -62,7 +61,7 @@ where
     let service = service_fn(move |request: Request<Incoming>| {
         let (id, annotation) = (server.0.clone(), (server.1)());
         let (request, _) = request.into_parts();
-        async move { Ok::<_, Infallible>(answer(request, id, annotation).await.into_response()) }
+        async move { Ok::<_, !>(answer(request, id, annotation).await.into_response()) }
     });
     let mut http = http1::Builder::new();
     // One request for each connection, so that `PAUSE` limits their rate.

@@ -10,11 +10,11 @@ use std::time::{Duration, SystemTime};
 use axum::serve::Listener;
 use axum::{Extension, Router};
 use tidepool_basics::tasks;
+use tidepool_basics::tls::crypto_provider;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::server::TlsStream;
@@ -49,7 +49,7 @@ impl TlsFiles {
             return Err(refuse(&self.chain, &"it holds no certificate"));
         }
         let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|e| refuse(&self.key, &e))?;
-        let mut config = ServerConfig::builder_with_provider(default_provider().into())
+        let mut config = ServerConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
             .map_err(|e| refuse(&self.key, &e))?;

@@ -14,10 +14,10 @@ use rcgen::{
     KeyUsagePurpose,
 };
 use rustls::ServerConfig;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde::{Deserialize, Serialize};
+use tidepool_basics::tls::crypto_provider;
 
 const DAY: Duration = Duration::from_secs(86_400);
 const MAX_CACHED: usize = 128;
@@ -66,7 +66,7 @@ impl Authority {
         let now = rcgen::date_time_ymd(1970, 1, 1) + SystemTime::UNIX_EPOCH.elapsed()?;
         (params.not_before, params.not_after) = (now - DAY, now + DAY * 30);
         let chain = vec![params.signed_by(&key, &issuer)?.der().clone()];
-        let mut config = ServerConfig::builder_with_provider(default_provider().into())
+        let mut config = ServerConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_single_cert(chain, PrivateKeyDer::Pkcs8(key.serialize_der().into()))?;

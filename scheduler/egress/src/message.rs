@@ -112,7 +112,7 @@ pub(crate) enum Attachment {
 
 impl Attachment {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("all lengths are known")
+        postcard::to_vec(self).expect("all lengths are known")
     }
 }
 

@@ -154,7 +154,7 @@ fn build_receipt(entry: &Entry) -> Response<Body> {
 
 async fn read_attachment(proxy: &EgressProxy, entry: &Entry) -> io::Result<Attachment> {
     let bytes = proxy.keeper.read_attachment(entry.info.number).await?;
-    postcard::from_bytes(&bytes).map_err(io::Error::other)
+    postcard::from_bytes_exact(&bytes).map_err(io::Error::other)
 }
 
 async fn replay(

@@ -2,7 +2,6 @@
 //! to leave memory pages out of a restore.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::convert::Infallible;
 use std::path::Path;
 
 use tidepool_proto::recipe::{Recipe, Segment};
@@ -49,7 +48,7 @@ impl<S: ChunkSource> KnownChunks<S> {
         Ok(())
     }
 
-    fn add(&mut self, name: ChunkName, plain: &[u8]) -> Result<(), Infallible> {
+    fn add(&mut self, name: ChunkName, plain: &[u8]) -> Result<(), !> {
         self.known.insert(name, plain.to_vec());
         Ok(())
     }

@@ -9,7 +9,6 @@
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap};
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use tidepool_proto::TreeId;
@@ -210,13 +209,13 @@ impl TreeIndex {
         let changed = IndexNodes::of_dirs([(before, Some(self)), (self, Some(before))]);
         // Only a moved directory needs the nodes of unchanged ones.
         let all = LazyCell::new(|| IndexNodes::new([before, self]));
-        let load = |blob: &BlobRef| -> Result<TreeNode, Infallible> {
+        let load = |blob: &BlobRef| -> Result<TreeNode, !> {
             let node = changed.find(blob).or_else(|| all.find(blob));
             Ok(node.unwrap_or_default())
         };
         match diff(&old_root, &new_root, limit, load) {
             Ok(changes) => changes,
-            Err(never) => match never {},
+            Err(never) => never,
         }
     }
 

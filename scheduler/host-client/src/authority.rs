@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use http_body_util::Empty;
+use tidepool_basics::tls::crypto_provider;
 use tidepool_proto::teams::digest_authority;
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{
@@ -22,7 +22,7 @@ use crate::error::{ClientError, Result};
 use crate::response::{check_status, read_text};
 
 fn begin_config() -> ConfigBuilder<ClientConfig, WantsVerifier> {
-    ClientConfig::builder_with_provider(Arc::new(default_provider()))
+    ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring has TLS 1.3")
 }
@@ -102,7 +102,7 @@ impl ServerCertVerifier for AnyServer {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        default_provider()
+        crypto_provider()
             .signature_verification_algorithms
             .supported_schemes()
     }

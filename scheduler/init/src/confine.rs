@@ -4,7 +4,6 @@
 //! again. See `docs/design/108-one-compiled-filter.md`.
 
 use crate::sys::check;
-use std::convert::Infallible;
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -12,7 +11,7 @@ use std::process::Command;
 const CAP_SYS_ADMIN: libc::c_ulong = 21;
 
 /// Returns only after a failure. `filter` has the instructions as numbers, with commas between.
-pub(crate) fn run(filter: &str) -> io::Result<Infallible> {
+pub(crate) fn run(filter: &str) -> io::Result<!> {
     let program = std::env::args_os().next();
     let program = program.ok_or(io::ErrorKind::InvalidInput)?;
     let instructions: Result<Vec<u64>, _> = filter.split(',').map(str::parse).collect();

@@ -366,7 +366,7 @@ fn create_streams(
 /// Turns the forked child into the job, or reports why that failed. Never returns.
 fn run_child(plan: &ChildPlan) -> ! {
     let (step, error) = match start_program(plan) {
-        Ok(never) => match never {},
+        Ok(never) => never,
         Err(e) => e,
     };
     send_report(plan, step as u32, error.raw_os_error().unwrap_or(libc::EIO));
@@ -379,7 +379,7 @@ fn send_report(plan: &ChildPlan, step: u32, value: i32) {
     let _ = sys::write(std::os::fd::AsFd::as_fd(&plan.start_report), &message);
 }
 
-fn start_program(plan: &ChildPlan) -> Result<std::convert::Infallible, (Step, io::Error)> {
+fn start_program(plan: &ChildPlan) -> Result<!, (Step, io::Error)> {
     let at = |step: Step| move |e: io::Error| (step, e);
     // SAFETY: pointers are to data that `plan` owns, and lists end with a null pointer.
     unsafe {

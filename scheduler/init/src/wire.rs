@@ -10,7 +10,7 @@ use std::marker::PhantomData;
 pub enum DecodeError {
     /// The bytes are not a message, or a list in it is too long.
     #[error("the message is malformed or has too many elements: {0}")]
-    Malformed(#[from] postcard::Error),
+    Malformed(#[from] postcard::DeserializerError<postcard::UnexpectedEnd, !>),
     /// Bytes follow the message.
     #[error("{0} bytes follow the message")]
     Trailing(usize),
@@ -37,7 +37,7 @@ pub trait Message: Serialize + DeserializeOwned {
 
     /// Encodes the message.
     fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("all lists have a known length")
+        postcard::to_vec(self).expect("all lists have a known length")
     }
 
     /// Decodes and validates a message. It must use all bytes.

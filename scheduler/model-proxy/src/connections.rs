@@ -1,7 +1,6 @@
 //! Accepts the connections of the agents in one sandbox, within its limits, and gives their
 //! requests to `proxy`. The host's `agent/` starts it.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -110,7 +109,7 @@ async fn refuse_connection(stream: TcpStream, limit: usize) {
         // Closing a socket with unread bytes would reset it before the client has the status.
         let mut body = Limited::new(request.into_body(), MAX_BODY);
         while let Some(Ok(_)) = body.frame().await {}
-        Ok::<_, Infallible>(refusal.to_response())
+        Ok::<_, !>(refusal.to_response())
     });
     let serving = http1::Builder::new()
         .keep_alive(false)

@@ -29,7 +29,7 @@ pub fn server_config(identity: &ClientIdentity) -> Result<Arc<ServerConfig>, Str
     for ca in ca {
         roots.add(ca).map_err(|e| e.to_string())?;
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tidepool_basics::tls::crypto_provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .allow_unauthenticated()
         .build()

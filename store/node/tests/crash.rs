@@ -54,7 +54,7 @@ async fn commit_turns(client: Client, acked: Arc<Mutex<Acked>>, n: u8) {
     client.create_sandbox(id, &name, vec![n]).await.unwrap();
     // The last commit may have succeeded without an answer. Repeating it is harmless.
     let next = acked.lock().unwrap().turns.get(&n).map_or(0, |t| t + 1);
-    for turn in next.. {
+    for turn in next..u64::MAX {
         client.commit(commit(id, Epoch(1), turn)).await.unwrap();
         acked.lock().unwrap().turns.insert(n, turn);
     }

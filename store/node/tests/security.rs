@@ -36,7 +36,7 @@ async fn raw(
     roots
         .add(CertificateDer::from_pem_slice(identity.ca.as_bytes()).unwrap())
         .unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tidepool_basics::tls::crypto_provider();
     let builder = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()

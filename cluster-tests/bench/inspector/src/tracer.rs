@@ -39,7 +39,7 @@ impl Tracer {
             u32::try_from(pid_ns_inode).context("the inode of a pid namespace has 32 bits")?;
         let btf = Btf::from_sys_fs()?;
         let mut ebpf = EbpfLoader::new()
-            .btf(Some(&btf))
+            .btf(&btf)
             .override_global("PID_NS", &namespace, true)
             .load(OBJECT)
             .context("loading the tracer")?;

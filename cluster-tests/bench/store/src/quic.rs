@@ -49,10 +49,11 @@ impl Quic {
         let addr: SocketAddr = addr.parse()?;
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from(hex::decode(cert)?))?;
-        let tls = rustls::ClientConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&rustls::version::TLS13])?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+        let tls =
+            rustls::ClientConfig::builder_with_provider(tidepool_basics::tls::crypto_provider())
+                .with_protocol_versions(&[&rustls::version::TLS13])?
+                .with_root_certificates(roots)
+                .with_no_client_auth();
         let mut cfg = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls)?));
         // `true` selects the large datagrams of loopback.
         cfg.transport_config(transport::client_connection(true));
@@ -101,10 +102,6 @@ async fn fetch_stream(connection: Connection, len: u64) -> Result<u64> {
     Ok(got)
 }
 
-fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
-
 /// Runs the server.
 pub(crate) fn serve() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -127,7 +124,7 @@ async fn listen() -> Result<()> {
     let cert = made.cert.der().clone();
     let key = PrivateKeyDer::try_from(made.signing_key.serialize_der())
         .map_err(|e| anyhow::anyhow!("{e}"))?;
-    let tls = rustls::ServerConfig::builder_with_provider(provider())
+    let tls = rustls::ServerConfig::builder_with_provider(tidepool_basics::tls::crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_no_client_auth()
         .with_single_cert(vec![cert.clone()], key)?;

@@ -89,8 +89,8 @@ fn dispatch(held: &mut Held, line: &str) -> Result<()> {
             Ok(std::io::stdout().write_all(&text)?)
         }
         _ => {
-            for actor in 1..SLOTS {
-                held.pids[actor] = find_pid(&actor_name(actor)).unwrap_or(0);
+            for (actor, pid) in held.pids.iter_mut().enumerate().skip(1) {
+                *pid = find_pid(&actor_name(actor)).unwrap_or(0);
             }
             held.operate(&words)
         }

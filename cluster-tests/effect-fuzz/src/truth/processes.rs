@@ -123,10 +123,8 @@ pub(crate) fn used_pages(
     let mut entries = vec![0u8; count * 8];
     let got = pages.read_at(&mut entries, from / PAGE as u64 * 8)?;
     let mut page = vec![0u8; PAGE];
-    for (at, entry) in entries[..got].chunks_exact(8).enumerate() {
-        let mut bytes = [0; 8];
-        bytes.copy_from_slice(entry);
-        let entry = u64::from_le_bytes(bytes);
+    for (at, entry) in entries[..got].as_chunks().0.iter().enumerate() {
+        let entry = u64::from_le_bytes(*entry);
         let (present, swapped, of_a_file) = (
             entry >> 63 & 1 == 1,
             entry >> 62 & 1 == 1,

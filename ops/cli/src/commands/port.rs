@@ -1,6 +1,5 @@
 //! `tidepool port` and `run -p`: a local port that leads to a server in a sandbox.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
@@ -148,7 +147,7 @@ impl Forward {
         service: Option<String>,
         client: Client,
         ui: Ui,
-    ) -> Result<Infallible, Failure> {
+    ) -> Result<!, Failure> {
         loop {
             let accepted = self.listener.accept().await;
             let (mut local, _) = accepted.map_err(|e| describe_failure(self.addr, &e))?;

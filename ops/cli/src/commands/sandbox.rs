@@ -1,6 +1,5 @@
 //! `tidepool sandbox`: creates, lists, shows, pauses, resumes, moves and removes sandboxes.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -336,7 +335,7 @@ async fn move_sandbox(sandbox: &str, host: String, client: &Client, ui: Ui) -> R
     let call = calls::move_sandbox(sandbox, &request);
     let info = tokio::select! {
         moved = client.ask(&call) => moved?,
-        never = tell_of_slow_move(sandbox, client, ui) => match never {},
+        never = tell_of_slow_move(sandbox, client, ui) => never,
     };
     warn_of_cut_request(&info, client, ui).await;
     ui.print_result(&info, || {
@@ -347,7 +346,7 @@ async fn move_sandbox(sandbox: &str, host: String, client: &Client, ui: Ui) -> R
 }
 
 /// Prints the host's account of a move, which names a command that holds the move up.
-async fn tell_of_slow_move(sandbox: &str, client: &Client, ui: Ui) -> Infallible {
+async fn tell_of_slow_move(sandbox: &str, client: &Client, ui: Ui) -> ! {
     const INTERVAL: Duration = Duration::from_secs(3);
     let mut told = String::new();
     loop {

@@ -1,7 +1,8 @@
-//! Small tools that several programs need: the wall clock, locks by name, the start of tasks, and
-//! the shortening of texts.
+//! Small tools that several programs need: the wall clock, locks by name, the start of tasks, the
+//! shortening of texts, and the cryptography of TLS.
 
 pub mod clock;
 pub mod keyed_locks;
 pub mod tasks;
 pub mod text;
+pub mod tls;

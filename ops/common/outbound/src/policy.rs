@@ -6,10 +6,10 @@ use std::sync::Arc;
 use http::Uri;
 use hyper_util::client::proxy::matcher::Intercept;
 use ipnet::Ipv4Net;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
+use tidepool_basics::tls::crypto_provider;
 use tidepool_proto::addresses::Reach;
 
 use crate::address_guard::{AddressGuard, confine};
@@ -102,7 +102,7 @@ impl Outbound {
         if roots.is_empty() {
             tracing::warn!(errors = ?native.errors, "no root certificates, install ca-certificates");
         }
-        ClientConfig::builder_with_provider(default_provider().into())
+        ClientConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
             .expect("ring has the default versions of TLS")
             .with_root_certificates(roots)

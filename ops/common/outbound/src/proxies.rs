@@ -39,7 +39,7 @@ impl Proxies {
             .http(for_http.as_ref().map_or("", Url::as_str))
             .https(for_https.as_ref().map_or("", Url::as_str))
             .no(Vec::from_iter(direct.chain([ALWAYS_DIRECT])).join(","))
-            .build();
+            .build_lossy();
         Self {
             matcher,
             for_http,

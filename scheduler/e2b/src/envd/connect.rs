@@ -4,7 +4,6 @@
 //! A unary message fills the HTTP body. A streamed message follows one byte of flags and four of
 //! length. The server ends a stream with a JSON message that may hold an error.
 
-use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -147,7 +146,7 @@ impl Responses {
             CONTENT_TYPE,
             format!("application/connect+{}", codec.name()),
         )];
-        (kind, Body::from_stream(body.map(Ok::<_, Infallible>))).into_response()
+        (kind, Body::from_stream(body.map(Ok::<_, !>))).into_response()
     }
 
     pub(super) async fn send(&self, message: &impl Name) -> Result<()> {

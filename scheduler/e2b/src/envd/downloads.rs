@@ -10,7 +10,7 @@ use axum::http::header::{self, HeaderName, HeaderValue};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, TryStreamExt};
-use http_range_header::{RangeUnsatisfiableError, parse_range_header};
+use http_range_header::parse_range_header;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tidepool_host_client::{Download, calls};
 use tidepool_proto::api::files::{FileInfo, FileKind, FileQuery};
@@ -118,12 +118,11 @@ fn choose_part(request: &HeaderMap, info: &FileInfo, modified: SystemTime) -> Op
     let is_outdated =
         request.contains_key(header::IF_RANGE) && read_date(request, "If-Range") != Some(modified);
     // Without `metadata`, the sandbox or its host is too old to read from an offset.
-    if is_outdated || info.metadata.is_none() || asked.ranges.len() != 1 {
+    if is_outdated || info.metadata.is_none() || asked.len() != 1 {
         return None;
     }
     match asked.validate(info.bytes) {
         Ok(ranges) => ranges.first().map(|range| *range.start()..*range.end() + 1),
-        Err(RangeUnsatisfiableError::FileSuffixOutOfBounds) => Some(0..info.bytes),
         Err(_) => Some(0..0),
     }
 }

@@ -104,7 +104,7 @@ impl Geometry {
         let (mut block_bitmaps, mut inode_bitmaps) = (Runs::default(), Runs::default());
         let mut descriptors = vec![0; self.groups as usize * DESCRIPTOR_BYTES];
         let mut rest = inodes;
-        for (group, descriptor) in (0..).zip(descriptors.chunks_exact_mut(DESCRIPTOR_BYTES)) {
+        for (group, descriptor) in (0..).zip(descriptors.as_chunks_mut::<DESCRIPTOR_BYTES>().0) {
             let first = group * self.inodes_per_group + 1;
             let place = |inode: &UsedInode| u64::from(inode.number) - first;
             let own;

@@ -39,7 +39,7 @@ fn id_to_host(id: u32, ids: &Range<u32>) -> u32 {
 
 fn acl_to_host(acl: &mut [u8], ids: &Range<u32>) {
     let entries = acl.get_mut(ACL_HEADER..).unwrap_or_default();
-    for entry in entries.chunks_exact_mut(ACL_ENTRY) {
+    for entry in entries.as_chunks_mut::<ACL_ENTRY>().0 {
         let (tag, id) = entry.split_at_mut(4);
         if NAMED_TAGS.contains(&u16::from_le_bytes([tag[0], tag[1]])) {
             let inside = u32::from_le_bytes([id[0], id[1], id[2], id[3]]);

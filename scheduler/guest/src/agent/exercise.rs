@@ -21,8 +21,8 @@ pub(crate) fn write_everywhere(round: u8) -> Result<()> {
         .write(true)
         .custom_flags(libc::O_DIRECT)
         .open(DISK_DEVICE)?;
-    let pairs = memory[aligned..].chunks_exact_mut(2 * PAGE).enumerate();
-    for (number, pair) in pairs.step_by(8 << (round % 2)) {
+    let (pairs, _) = memory[aligned..].as_chunks_mut::<{ 2 * PAGE }>();
+    for (number, pair) in pairs.iter_mut().enumerate().step_by(8 << (round % 2)) {
         let (of_cpu, of_device) = pair.split_at_mut(PAGE);
         // The read comes first, so that the write meets a page that is mapped.
         of_cpu[number] = std::hint::black_box(of_cpu[number]).wrapping_add(round | 1);

@@ -1,7 +1,6 @@
 //! The caller of a request, as the event log names it. `api::router` adds [`identify_caller`] to
 //! all routes, and handlers take an [`Actor`].
 
-use std::convert::Infallible;
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -123,9 +122,9 @@ pub(super) async fn identify_caller(
 }
 
 impl<S: Sync> FromRequestParts<S> for Access {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, !> {
         Ok(match parts.headers.contains_key(NO_WAKE) {
             true => Self::ReadOnly,
             false => Self::Write,
@@ -147,9 +146,9 @@ pub(super) struct Actor {
 }
 
 impl<S: Sync> FromRequestParts<S> for Actor {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request_parts(request: &mut Parts, _: &S) -> Result<Self, Infallible> {
+    async fn from_request_parts(request: &mut Parts, _: &S) -> Result<Self, !> {
         Ok(request
             .extensions
             .get::<Self>()

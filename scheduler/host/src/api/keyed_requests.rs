@@ -2,7 +2,6 @@
 //! changes nothing. It serves the requests that have no key of their own, all of which can safely
 //! come twice in a row. See `docs/design/111-restarted-trainers.md`.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -142,7 +141,7 @@ impl KeyedRequest {
         let (tx, mut lines) = mpsc::channel(QUEUED_EVENTS);
         tasks::spawn(self.pass_lines(body, tx));
         let lines = futures::stream::poll_fn(move |context| lines.poll_recv(context));
-        let body = Body::from_stream(lines.map(Ok::<_, Infallible>));
+        let body = Body::from_stream(lines.map(Ok::<_, !>));
         Ok(Response::from_parts(head, body))
     }
 

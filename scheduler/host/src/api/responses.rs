@@ -1,6 +1,5 @@
 //! The forms of the API's answers: errors, empty objects, and lines of JSON for long requests.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::Json;
@@ -84,7 +83,7 @@ impl IntoResponse for Done {
 pub(super) fn stream_events<T: Serialize + Send + 'static>(events: mpsc::Receiver<T>) -> Response {
     let lines = futures::stream::unfold(events, |mut events| async {
         let line = encode_line(&events.recv().await?);
-        Some((Ok::<_, Infallible>(line), events))
+        Some((Ok::<_, !>(line), events))
     });
     let headers = [(header::CONTENT_TYPE, LINES)];
     (headers, Body::from_stream(lines)).into_response()
@@ -106,7 +105,7 @@ pub(super) fn stream_with_keep_alives<T: Serialize + Send + 'static>(
                     Err(_) => {}
                 }
             };
-            Some((Ok::<_, Infallible>(line), (events, is_alive)))
+            Some((Ok::<_, !>(line), (events, is_alive)))
         },
     );
     let headers = [(header::CONTENT_TYPE, LINES)];

@@ -179,7 +179,7 @@ async fn run_builder(
     let ended = |_| HostError::failed("the builder panicked; see the daemon's log");
     tokio::select! {
         built = result => built.map_err(ended)?,
-        never = used.keep_renewing(&host) => match never {},
+        never = used.keep_renewing(&host) => never,
     }
 }
 

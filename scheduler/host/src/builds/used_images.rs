@@ -2,7 +2,6 @@
 //! use, so that no retention rule removes them during a long step.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -27,7 +26,7 @@ impl UsedImages {
         }
     }
 
-    pub(super) async fn keep_renewing(&self, host: &Host) -> Infallible {
+    pub(super) async fn keep_renewing(&self, host: &Host) -> ! {
         let mut renewed = Instant::now();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;

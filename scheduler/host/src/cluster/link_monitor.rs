@@ -35,7 +35,7 @@ struct Peer {
 /// Runs as long as the daemon lives.
 pub(crate) async fn monitor_links(host: Arc<Host>, membership: Arc<Membership>) {
     let (peers, mut unprobed) = (&membership.peers, Vec::new());
-    for round in 1u64.. {
+    for round in 1..u64::MAX {
         tokio::time::sleep(PAUSE).await;
         if round.is_multiple_of(ROUNDS_PER_PROBE) {
             if unprobed.is_empty() {

@@ -23,7 +23,7 @@ pub(super) fn start_maintenance(host: &Arc<ContainerHost>) {
 }
 
 async fn keep_checking_servers(host: Arc<ContainerHost>) {
-    for number in 0.. {
+    for number in 0..usize::MAX {
         tokio::time::sleep(INTERVAL).await;
         let own = host.clone();
         let _ = tasks::spawn_blocking(move || own.memory.dumps.evict_unused()).await;
@@ -34,7 +34,7 @@ async fn keep_checking_servers(host: Arc<ContainerHost>) {
 }
 
 async fn keep_searching_disks(host: Arc<ContainerHost>) {
-    for number in 0.. {
+    for number in 0..usize::MAX {
         tokio::time::sleep(SEARCH_INTERVAL).await;
         let (own, look) = (host.clone(), plan_look(&host, number));
         let search = move || own.watched_disks.search_lost_tables(look);

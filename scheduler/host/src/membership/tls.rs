@@ -2,7 +2,6 @@
 //! later a token.
 //! `daemon/startup.rs` starts the listener, and `main.rs` serves it.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -184,7 +183,7 @@ async fn refuse_request(stream: TlsStream<TcpStream>, reason: &str) {
     let error = HostError::new(ErrorKind::Denied, text).to_api();
     let refuse = service_fn(|_| {
         let response = (StatusCode::FORBIDDEN, Json(&error)).into_response();
-        std::future::ready(Ok::<_, Infallible>(response))
+        std::future::ready(Ok::<_, !>(response))
     });
     let mut http = hyper::server::conn::http1::Builder::new();
     let connection = http

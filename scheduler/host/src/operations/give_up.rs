@@ -2,7 +2,6 @@
 //! it without a thaw. Sleeps, stops, moves, drains and a machine's shutdown all go this way. See
 //! `docs/design/86-planned-stops.md`.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,7 +59,7 @@ pub(crate) fn cut_calls(host: &Host, sandbox: &Sandbox) {
 }
 
 /// Lets the next capture wait for the responses to slow writes, until the host has no time left.
-async fn keep_patience(host: &Host, sandbox: &Sandbox) -> Infallible {
+async fn keep_patience(host: &Host, sandbox: &Sandbox) -> ! {
     if let Some(proxy) = sandbox.egress().filter(|_| !host.launcher.is_closed()) {
         let _patience = proxy.ledger.begin_patience();
         let last_call = async {
@@ -136,7 +135,7 @@ pub(crate) async fn save_in_gap(
     };
     let mut saved = tokio::select! {
         biased;
-        never = keep_patience(host, sandbox) => match never {},
+        never = keep_patience(host, sandbox) => never,
         saved = sandbox.turns(host).end_turn(state, turn, None) => saved.map(drop),
     };
     if (saved.is_ok() && must_heal && processes == Processes::Required)

@@ -173,7 +173,7 @@ impl Storage {
             tasks::spawn(async move {
                 let _alone = storage.measuring.lock(&team).await;
                 let is_young = last.whole_timing.ended.elapsed() < MAX_TALLY_AGE;
-                let base = Some(last.clone()).filter(|_| is_young && !reads_all);
+                let base = (is_young && !reads_all).then(|| last.clone());
                 if let Err(error) = storage.read_bytes(&team, base).await {
                     tracing::warn!(team, %error, "cannot measure the stored bytes of a team");
                     last.is_renewed.store(false, Relaxed);

@@ -145,7 +145,7 @@ impl LazyMemory {
 }
 
 pub(crate) fn send(mut to: impl Write, message: &impl Serialize) -> io::Result<()> {
-    let bytes = postcard::to_stdvec(message).map_err(io::Error::other)?;
+    let bytes = postcard::to_vec(message).map_err(io::Error::other)?;
     let len = u32::try_from(bytes.len()).map_err(io::Error::other)?;
     to.write_all(&[&len.to_le_bytes()[..], &bytes].concat())
 }
@@ -159,5 +159,5 @@ pub(crate) fn receive<T: DeserializeOwned>(mut from: impl Read) -> io::Result<T>
     }
     let mut bytes = vec![0; len as usize];
     from.read_exact(&mut bytes)?;
-    postcard::from_bytes(&bytes).map_err(io::Error::other)
+    postcard::from_bytes_exact(&bytes).map_err(io::Error::other)
 }

@@ -39,7 +39,8 @@ pub(super) fn read_bitmap(
         if (&head[..]).get_u64() != STATUS_REPLY || body.len() < 12 {
             return Err(invalid());
         }
-        for mut extent in body[4..].chunks_exact(8) {
+        for extent in body[4..].as_chunks::<8>().0 {
+            let mut extent = &extent[..];
             let end = disk_bytes.min(at + u64::from(extent.get_u32()));
             if end == at || !end.is_multiple_of(BLOCK) {
                 return Err(invalid());

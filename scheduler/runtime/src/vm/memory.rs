@@ -89,7 +89,7 @@ impl GuestMemory {
         for mut at in (0..size).step_by(STEP as usize) {
             let mut entries = vec![0; (STEP.min(size - at) / PAGE * 8) as usize];
             pagemap.read_exact_at(&mut entries, (self.area.start + at) / PAGE * 8)?;
-            for entry in entries.chunks_exact(8) {
+            for entry in entries.as_chunks::<8>().0 {
                 if entry[7] & HAS_PAGE != 0 && entry[7] & IS_OF_FILE == 0 {
                     match own.last_mut() {
                         Some(last) if last.end == at => last.end += PAGE,

@@ -23,7 +23,7 @@ pub(crate) fn client_config(identity: &ClientIdentity) -> Result<rustls::ClientC
             .add(ca)
             .map_err(|e| format!("cannot use the CA certificate: {e}"))?;
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tidepool_basics::tls::crypto_provider();
     rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|e| e.to_string())?

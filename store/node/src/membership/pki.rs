@@ -251,7 +251,7 @@ impl Pki {
         for cert in CertificateDer::pem_slice_iter(self.ca_cert.as_bytes()) {
             roots.add(cert.map_err(pki_error)?).map_err(pki_error)?;
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = tidepool_basics::tls::crypto_provider();
         let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
         builder.build().map_err(pki_error)
     }
@@ -313,7 +313,7 @@ impl Pki {
                 .collect::<Result<_, _>>()
                 .map_err(pki_error)
         };
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = tidepool_basics::tls::crypto_provider();
         let verifier = self.build_verifier()?;
         let key = PrivateKeyDer::from_pem_slice(self.node_key.as_bytes()).map_err(pki_error)?;
         let mut tls = rustls::ServerConfig::builder_with_provider(provider)

@@ -267,7 +267,7 @@ async fn plan_is_applied_beside_turns_and_spares_a_checkpoint_that_is_kept_by_no
         .await
         .unwrap();
     let work = async {
-        for turn in 5.. {
+        for turn in 5..u64::MAX {
             commit_files(&client, id, turn).await;
         }
     };

@@ -18,7 +18,6 @@ mod inherited;
 mod request;
 pub(crate) mod rerun;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -184,7 +183,7 @@ impl Exec {
         let output = match job {
             StartedJob::Runs(job) => tokio::select! {
                 output = self.follow_job(&copy, job) => output?,
-                never = self.allow_sleep_without_client(&mut using) => match never {},
+                never = self.allow_sleep_without_client(&mut using) => never,
             },
             StartedJob::Failed(code, why) => self.fail_as_shell(code, &why).await,
         };
@@ -224,7 +223,7 @@ impl Exec {
 
     /// Lets the sandbox sleep once no client waits for the command. Its job goes on after the
     /// wake, and a request with its key finds the job there.
-    async fn allow_sleep_without_client(&self, using: &mut Option<Use>) -> Infallible {
+    async fn allow_sleep_without_client(&self, using: &mut Option<Use>) -> ! {
         self.tx.closed().await;
         *using = None;
         if !self.request.background && !self.request.is_interactive() {
@@ -627,14 +626,14 @@ impl Exec {
             tokio::select! {
                 // Returns when the earlier request drops its `ShownCommand`.
                 _ = earlier.changed() => {}
-                never = self.read_along(), if self.request.background => match never {},
+                never = self.read_along(), if self.request.background => never,
                 () = self.tx.closed() => return Err(HostError::failed("the client is gone")),
             }
         }
     }
 
     /// Sends the output of a job that another request follows. Its end comes from the journal.
-    async fn read_along(&self) -> Infallible {
+    async fn read_along(&self) -> ! {
         let mut job = loop {
             let members = self.sandbox.list_members();
             if let Some(init) = find_init_of(&members, &self.request.key).await

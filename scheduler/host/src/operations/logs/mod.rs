@@ -244,8 +244,7 @@ impl Reader<'_> {
             return Ok(true);
         };
         let mut is_whole = true;
-        let stdout =
-            Some((&result.stdout, false)).filter(|_| !turn.key.starts_with(PIPED_SSH_PREFIX));
+        let stdout = (!turn.key.starts_with(PIPED_SSH_PREFIX)).then_some((&result.stdout, false));
         for (output, is_stderr) in [(&result.stderr, true)].into_iter().chain(stdout) {
             let stream = Journaled {
                 key: &turn.key,

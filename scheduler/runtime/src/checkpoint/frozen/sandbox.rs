@@ -253,7 +253,8 @@ fn map_pids(host_pids: &[i32]) -> BTreeMap<i32, i32> {
 fn parse_epoll_watch(line: &str) -> Option<EpollWatch> {
     let words = line.split([' ', '\t', ':']).filter(|w| !w.is_empty());
     let words: Vec<&str> = words.collect();
-    let value = |name| Some(words.chunks_exact(2).find(|pair| pair[0] == name)?[1]);
+    let (pairs, _) = words.as_chunks::<2>();
+    let value = |name| Some(pairs.iter().find(|pair| pair[0] == name)?[1]);
     let hex = |name| u64::from_str_radix(value(name)?, 16).ok();
     Some(EpollWatch {
         fd: value("tfd")?.parse().ok()?,

@@ -131,8 +131,8 @@ impl IncomingPushes {
         if names.len() > MAX_NAMES || head.lens.len() != names.len() * 4 {
             return Err("a push whose names and lengths do not match".into());
         }
-        let lens = head.lens.chunks_exact(4);
-        let len = |l: &[u8]| l.try_into().map_or(0, u32::from_le_bytes) as usize;
+        let lens = head.lens.as_chunks().0.iter();
+        let len = |l: &[u8; 4]| u32::from_le_bytes(*l) as usize;
         let bytes = lens.map(len).fold(0usize, usize::saturating_add);
         if bytes > MAX_FRAME {
             return Err(format!("a push of {bytes} bytes, the limit is {MAX_FRAME}"));

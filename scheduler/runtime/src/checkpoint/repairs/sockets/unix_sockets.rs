@@ -134,9 +134,7 @@ fn parse_waiting_clients(answer: &[u8]) -> Option<Vec<u64>> {
         let len = usize::from(read_u16(rest, 0)?);
         let content = rest.get(4..len)?;
         if read_u16(rest, 2)? == ATTRIBUTE_WAITING {
-            let inodes = content
-                .chunks_exact(4)
-                .filter_map(|word| word.first_chunk());
+            let inodes = content.as_chunks().0.iter();
             return Some(inodes.map(|w| u32::from_ne_bytes(*w).into()).collect());
         }
         rest = rest.get(len.next_multiple_of(4)..)?;

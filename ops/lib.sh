@@ -107,21 +107,21 @@ choose_node() {
 
 # install_from_conda_forge NAME PACKAGE: installs into the cache once, and prints the directory of the programs.
 install_from_conda_forge() (
-    dir="$TIDEPOOL_CACHE/$1"
+    prefix="$TIDEPOOL_CACHE/$1"
     mkdir -p "$TIDEPOOL_CACHE"
     exec 9>"$TIDEPOOL_CACHE/.$1.lock"
     flock 9
     # An installation cannot be renamed into place, so a file marks it as complete.
-    if [ ! -f "$dir/complete" ]; then
+    if [ ! -f "$prefix/complete" ]; then
         have micromamba || exit 1
-        work="$(mktemp -d "$TIDEPOOL_CACHE/.$1.XXXXXX")"
-        trap 'rm -rf "$work"' EXIT
-        rm -rf "$dir"
-        micromamba create --quiet --yes --root-prefix "$work" --prefix "$dir" \
+        mamba_root="$(mktemp -d "$TIDEPOOL_CACHE/.$1.XXXXXX")"
+        trap 'rm -rf "$mamba_root"' EXIT
+        rm -rf "$prefix"
+        micromamba create --quiet --yes --root-prefix "$mamba_root" --prefix "$prefix" \
             --channel conda-forge --override-channels "$2" >&2 || exit 1
-        touch "$dir/complete"
+        touch "$prefix/complete"
     fi
-    printf '%s\n' "$dir/bin"
+    printf '%s\n' "$prefix/bin"
 )
 
 # Gives a further checkout the compiled dependencies of the first, and deletes the directories of

@@ -1,7 +1,8 @@
-"""Writes results of a benchmark into the tables of docs/benchmarks.md that name their fields.
+"""Writes results of a benchmark into the tables that name their fields.
 
-A table is written whole or not at all, and gets a line with its commit and its machine. The table
-of the README repeats the runs with huge pages.
+These tables are in docs/benchmarks.md and docs/crab.md. A table is written whole or not at all, and
+gets a line with its commit and its machine. The table of the README repeats the runs with huge
+pages.
 """
 
 import json
@@ -9,12 +10,13 @@ import os
 import re
 import runpy
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 from typing import Any
 
+import crab
 from markdown import ROOT, ManualError
 
 RATIOS = runpy.run_path(str(ROOT / "cluster-tests/bench/checkpoint/figures.py"))["RATIOS"]
@@ -42,9 +44,10 @@ def format_number(number: float) -> str:
 
 def format_figure(field: str, result: dict[str, Any]) -> str:
     value = result[field]
+    field = field.rpartition(".")[2]
     if isinstance(value, bool):
         return "yes" if value else "no"
-    if field.endswith(("geomean_ratio", "max_ratio")):
+    if field.endswith(("geomean_ratio", "max_ratio", "added_time_ratio")):
         return f"{value:.3f}"
     if "_ms" in field:
         return f"{format_number(value / 1000)} s" if value >= 1000 else f"{format_number(value)} ms"
@@ -84,7 +87,7 @@ def list_tables(lines: list[str]) -> Iterator[Table]:
         cells = split_row(line)
         if line.startswith("ops/bench "):
             command = line.split()
-        elif cells and re.fullmatch(r"`\w+`", cells[-1]):
+        elif cells and re.fullmatch(r"`[\w.]+`(, `[\w.]+`)*", cells[-1]):
             rows[number] = cells
         elif rows and not line.startswith("|"):
             yield Table(command, number, rows)
@@ -125,11 +128,15 @@ def write_origin(lines: list[str], end: int, origin: str) -> None:
 
 
 def write_tables(
-    lines: list[str], tables: list[Table], result: dict[str, Any], origin: str
+    lines: list[str],
+    tables: list[Table],
+    result: dict[str, Any],
+    origin: str,
+    fill: Callable[[list[str], dict[str, Any]], list[str]] = fill_row,
 ) -> None:
     for table in reversed(tables):
         for number, cells in table.rows.items():
-            lines[number] = join_row(fill_row(cells, result))
+            lines[number] = join_row(fill(cells, result))
         write_origin(lines, table.end, origin)
 
 
@@ -164,6 +171,17 @@ def read_results(output: str) -> list[dict[str, Any]]:
     return results
 
 
+def flatten_result(result: dict[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Names each field of a nested object by its path, such as `host_killed.tasks`."""
+    fields = {}
+    for name, value in result.items():
+        if isinstance(value, dict):
+            fields |= flatten_result(value, f"{prefix}{name}.")
+        else:
+            fields[prefix + name] = value
+    return fields
+
+
 def take_medians(results: list[dict[str, Any]]) -> dict[str, Any]:
     """Keeps the fields that all results have."""
     merged = {}
@@ -188,9 +206,22 @@ def require_defaults(result: dict[str, Any]) -> None:
         raise ManualError("this run has --faults, and the tables need the default")
 
 
+def fill_in_crab_page(result: dict[str, Any], origin: str) -> None:
+    page = ROOT / "docs/crab.md"
+    lines = page.read_text().splitlines()
+    try:
+        write_tables(lines, [*list_tables(lines)], result, origin, crab.fill_row)
+    except KeyError as field:
+        raise ManualError(f"this run lacks {field}; the page needs the default options") from None
+    page.write_text("\n".join(lines) + "\n")
+
+
 def fill_in_figures(output: str) -> None:
-    results = read_results(output)
+    results = [flatten_result(result) for result in read_results(output)]
     result, origin = take_medians(results), describe_origin(len(results))
+    if "crash_time_ratio" in result:
+        fill_in_crab_page(result, origin)
+        return
     page = ROOT / "docs/benchmarks.md"
     lines = page.read_text().splitlines()
     tables = find_measured_tables(lines, result)

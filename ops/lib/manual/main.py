@@ -4,8 +4,8 @@ generate     writes docs/reference from the binaries; needs root
 references   fails if docs/reference is stale, or an example has an unknown command or option
 sessions     runs the commands of all chapters, or of the named ones, and compares their output
 outputs      runs them too, and writes the real output into each chapter where it differs
-figures      puts the result of `ops/bench NAME --json`, from stdin, into docs/benchmarks.md;
-             of several results, it takes the medians
+figures      puts the result of `ops/bench NAME --json`, from stdin, into docs/benchmarks.md or
+             docs/crab.md; of several results, it takes the medians
 links        fails if a link leads nowhere, or a command is neither run nor has a reason why not;
              needs no root and no build
 """

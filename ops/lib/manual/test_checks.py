@@ -4,7 +4,8 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from benchmarks import find_measured_tables, take_medians, write_tables
+import crab
+from benchmarks import find_measured_tables, flatten_result, take_medians, write_tables
 from examples import find_missing_line, find_unchecked_commands, list_examples, put_outputs
 from help_text import parse_help
 from links import find_broken_links, find_unlisted_designs
@@ -139,6 +140,20 @@ class Figures(unittest.TestCase):
             write_tables(lines, find_measured_tables(lines, result), result, origin)
         self.assertEqual(lines[1:3], rows)
         self.assertEqual(lines[5:], ["| a | 3 | `a` |", "| b | 2 | `b` |", "", origin, "", "text"])
+
+    def test_nested_field_has_the_unit_of_its_last_name(self):
+        lines = ["ops/bench turns", "| a | 0 | `at_200_ms.added_time_ratio` |"]
+        result = flatten_result({"at_200_ms": {"added_time_ratio": 1.0172}})
+        write_tables(lines, find_measured_tables(lines, result), result, "origin")
+        self.assertEqual(lines[1], "| a | 1.017 | `at_200_ms.added_time_ratio` |")
+
+    def test_row_of_crab_keeps_the_papers_figure_and_gets_a_cell_for_each_density(self):
+        runs = {n: {"x": {"correct": n - 1, "tasks": n, "time_ratio": 1.5}} for n in (12, 24, 36)}
+        result = flatten_result({"densities": runs, "a_share": 0.995, "b_share": 0})
+        row = crab.fill_row(["x", "3.78", "`densities.N.x`"], result)
+        self.assertEqual(row[1:-1], ["3.78", *(f"{n - 1} of {n}; 1.500" for n in (12, 24, 36))])
+        row = crab.fill_row(["x", "3.78", "old", "`a_share`, `b_share`"], result)
+        self.assertEqual(row[1:-1], ["3.78", "99.5 %, 0 %"])
 
 
 if __name__ == "__main__":

@@ -117,11 +117,12 @@ impl ImageInUse {
         Err(HostError::unavailable(ErrorReason::NoRoom, text))
     }
 
-    /// Returns the lack of room in place of the `error` of a start, if a read has found no room.
-    pub(crate) fn explain_failure(&self, error: HostError) -> HostError {
-        match self.check_reads() {
-            Ok(()) => error,
-            Err(cause) => cause.with_source(error),
+    /// Returns the lack of room in place of the result of a start, if a read has found no room.
+    /// The runtime may have overlooked the failed read, and a starting sandbox has no mask yet.
+    pub(crate) fn check_start<T>(&self, started: Result<T>) -> Result<T> {
+        match (self.check_reads(), started) {
+            (Err(cause), Err(error)) => Err(cause.with_source(error)),
+            (checked, started) => checked.and(started),
         }
     }
 }

@@ -46,7 +46,7 @@ impl MemberStarter<'_> {
             None => {
                 let (layers, image) = self.prepare_layers(report).await?;
                 let created = runtime.create(name, spec, &layers, init_key).await;
-                created.map_err(|e| image.explain_failure(e.into()))?
+                image.check_start(created.map_err(Into::into))?
             }
         };
         // The kernel mounts a new `/proc` in a nested namespace only if nothing covers the old one.
@@ -90,7 +90,7 @@ impl MemberStarter<'_> {
         packs.check()?;
         images.dir.probe()?;
         let created = created.map_err(|e| explain_differences(e.into(), dumped_on, &host.compat));
-        let created = created.map_err(|e| image.explain_failure(e))?;
+        let created = image.check_start(created)?;
         if let Some(lazy) = &images.lazy {
             (host.memory.page_servers).add(name.clone(), lazy.packs.clone());
         }

@@ -173,7 +173,7 @@ def read_results(output: str) -> list[dict[str, Any]]:
 
 def flatten_result(result: dict[str, Any], prefix: str = "") -> dict[str, Any]:
     """Names each field of a nested object by its path, such as `host_killed.tasks`."""
-    fields = {}
+    fields: dict[str, Any] = {}
     for name, value in result.items():
         if isinstance(value, dict):
             fields |= flatten_result(value, f"{prefix}{name}.")

@@ -12,13 +12,16 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from pathlib import Path
+import tomllib
+from pathlib import Path, PurePosixPath
 
 NAME = "code-interpreter-v1"
 ROOT = "/opt/interpreter"
 # The part of E2B's packages that the server's results need: tables, charts and images.
 NEEDED = {"jupyter-server", "ipykernel", "ipython", "orjson", "pandas", "matplotlib", "pillow"}
-ADDED = ["e2b_charts", "pip", "bash_kernel==0.10.0"]
+# A checkout has the extractor of charts in a folder, or else names its package on PyPI.
+NEEDED |= {"./charts", "e2b_charts"}
+ADDED = ["pip", "bash_kernel==0.10.0"]
 # The server's packages conflict with those of the cells, so each has a virtual environment.
 REQUIREMENTS = {"kernel": "requirements.txt", "web": "server/requirements.txt"}
 PLACES = {
@@ -53,6 +56,9 @@ for kernels in /usr/share/jupyter/kernels /usr/local/share/jupyter/kernels; do
     [ ! -d $kernels/ir ] || ln -sfn $kernels/ir jupyter/kernels/r
 done"""
 FETCH = "python3 -c 'import sys, urllib.request as u; u.urlopen(sys.argv[1])' 2>/dev/null"
+CONNECT = "python3 -c 'import sys, socket as s; s.socket(s.AF_UNIX).connect(sys.argv[1])'"
+# Jupyter listens on this socket or on port 8888, depending on the checkout's settings.
+JUPYTER_SOCKET = "/run/e2b-jupyter/server.sock"
 START = f"""\
 #!/bin/sh
 # At E2B, cells run as root.
@@ -60,7 +66,10 @@ if [ "$(id -u)" != 0 ] && command -v sudo >/dev/null; then exec sudo -H -E "$0";
 export PATH={ROOT}/kernel/bin:$PATH JUPYTER_CONFIG_DIR={ROOT}/jupyter JUPYTER_PATH={ROOT}/jupyter
 export IPYTHONDIR={ROOT}/ipython
 jupyter server --IdentityProvider.token= &
-until {FETCH} http://localhost:8888/api/status; do kill -0 $! || exit; sleep 0.5; done
+until {CONNECT} {JUPYTER_SOCKET} 2>/dev/null || {FETCH} http://localhost:8888/api/status; do
+    kill -0 $! || exit
+    sleep 0.5
+done
 cd {ROOT}/server
 exec {ROOT}/web/bin/uvicorn main:app --host 0.0.0.0 --port 49999 --timeout-keep-alive 640
 """
@@ -74,6 +83,8 @@ def write_context(source: Path, context: Path, has_all_packages: bool) -> None:
             shutil.copytree(source / name, context / place)
         else:
             shutil.copy(source / name, context / place)
+    if (source / "charts").is_dir():
+        shutil.copytree(source / "charts", context / "charts")
     lines = (source / "requirements.txt").read_text().splitlines()
     if not has_all_packages:
         lines = [line for line in lines if re.split("[=<>]", line)[0] in NEEDED]
@@ -89,10 +100,14 @@ def write_context(source: Path, context: Path, has_all_packages: bool) -> None:
 
 
 def download_wheels(context: Path, wheels: Path, python_version: str) -> None:
+    download = [sys.executable, "-m", "pip", "download", "-q", "-d", str(wheels.absolute())]
+    download += ["--only-binary=:all:", "--python-version", python_version]
     for requirements in REQUIREMENTS.values():
-        download = [sys.executable, "-m", "pip", "download", "-q", "-d", str(wheels)]
-        download += ["--only-binary=:all:", "--python-version", python_version]
-        subprocess.run([*download, "-r", str(context / requirements)], check=True)
+        subprocess.run([*download, "-r", requirements], cwd=context, check=True)
+    # The folder is built during the installation, so its build tools must be there too.
+    for project in context.glob("charts/pyproject.toml"):
+        tools = tomllib.loads(project.read_text())["build-system"]["requires"]
+        subprocess.run([*download, *tools], check=True)
 
 
 def list_installs(has_wheels: bool) -> list[str]:
@@ -116,6 +131,7 @@ def build_template(context: Path, image: str, memory_mb: int) -> None:
         .from_image(image)
         .copy(".", ROOT, gzip=False)
         .run_cmd([f"cd {ROOT}", *installs, "rm -rf wheels", USE_IMAGE_KERNELS])
+        .run_cmd(f"install -d -m 700 -o user {PurePosixPath(JUPYTER_SOCKET).parent}", user="root")
         .set_envs({"PATH": f"{ROOT}/kernel/bin:$PATH"})
         .set_start_cmd(f"{ROOT}/start", f"{FETCH} http://localhost:49999/health")
     )

@@ -116,6 +116,11 @@ pub fn run_command<S: AsRef<OsStr>>(program: impl AsRef<OsStr>, args: &[S]) -> S
     String::from_utf8_lossy(&out.stdout).into_owned()
 }
 
+/// Sends a signal, given as an option of `kill` such as `-STOP`.
+pub fn send_signal(signal: &str, pid: u32) {
+    run_command("kill", &[signal, &pid.to_string()]);
+}
+
 /// Creates an ext4 of `mib` MiB in the file `image` and mounts it on the directory `target`.
 fn mount_disk(image: &Path, mib: u64, target: &Path) {
     std::fs::File::create(image)

@@ -22,7 +22,11 @@ use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::output::{
     EXIT_FAILED, EXIT_NOT_FOUND, EXIT_UNAVAILABLE, id_of, stdout_of,
 };
-use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, program, run_command, wait_until};
+use tidepool_cluster_tests::{
+    CommandOutput, Fleet, TestHost, program, run_command, send_signal, wait_until,
+};
+
+use crate::recovery::interrupted_dumps::{SLOW_DUMPS, stop_criu_in_a_dump};
 
 /// Starts the ticker, a process that appends a line to a file every 0.1 s.
 const TICKER: &str = "(while sleep 0.1; do echo >> /root/ticks; done) >/dev/null 2>&1 &";
@@ -369,43 +373,14 @@ fn running_sandbox_goes_on_if_the_processes_of_its_restore_fail() {
     assert_eq!(host.find_leftovers(&[id]), [""; 0]);
 }
 
-pub(crate) fn send_signal(signal: &str, pid: u32) {
-    run_command("kill", &[signal, &pid.to_string()]);
-}
-
-/// Returns the CRIU that is writing the memory of a sandbox, if one is.
-fn find_dumping_criu(host: &TestHost, id: &str) -> Option<u32> {
-    let dumps = std::fs::read_dir(host.dump_dir()).ok()?;
-    dumps
-        .flatten()
-        .find(|dir| dir.path().join("images/pages-1.img").exists())?;
-    let status = std::fs::read_to_string(format!("/proc/{}/status", host.processes(id).first()?));
-    let status = status.ok()?;
-    let tracer = status
-        .lines()
-        .find_map(|line| line.strip_prefix("TracerPid:"))?;
-    tracer.trim().parse().ok().filter(|pid| *pid != 0)
-}
-
 #[test]
 fn lease_that_lapses_during_a_dump_harms_neither_the_sandbox_nor_its_neighbour() {
-    // CRIU then copies the memory itself, which takes long enough to meet it.
-    let fleet = Fleet::with_options(1, |_| vec!["--without-shortcut=write-tracking".into()]);
+    let fleet = Fleet::with_options(1, |_| vec![SLOW_DUMPS.into()]);
     let host = fleet.host(0);
     let id = id_of(&host.create("a"));
     let neighbour = id_of(&host.create("neighbour"));
     start_counter(host, "a");
-    let large = "python3 -c 'import os, time; x = b\"x\" * (400 << 20); os.fork() or time.sleep(999)' \
-        >/dev/null 2>&1";
-    let mut turn = host.command(["exec", "a", "--", "sh", "-c", large]);
-    let turn = turn.stdout(Stdio::piped()).spawn().expect("it runs");
-    let mut criu = None;
-    wait_until("CRIU dumps", || {
-        criu = find_dumping_criu(host, &id);
-        criu.is_some()
-    });
-    let criu = criu.expect("it was found");
-    send_signal("-STOP", criu);
+    let (turn, criu) = stop_criu_in_a_dump(host, &id);
     send_signal("-STOP", host.daemon_pid());
     wait_until("the guard has frozen the host", || {
         leases::is_frozen(host, &neighbour)

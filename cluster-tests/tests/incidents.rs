@@ -7,13 +7,12 @@ use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::counter::{ASK, start_counter};
 use tidepool_cluster_tests::host::is_init;
 use tidepool_cluster_tests::output::{EXIT_UNAVAILABLE, id_of, stdout_of};
-use tidepool_cluster_tests::{CommandOutput, Fleet, SharedHost, TestHost, wait_until};
+use tidepool_cluster_tests::{CommandOutput, Fleet, SharedHost, TestHost, send_signal, wait_until};
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::files::{ChangeFiles, FileChange, FileQuery};
 use tidepool_proto::api::{ExecRequest, IncidentKind};
 use tidepool_proto::turn::ExitStatus;
 
-use crate::failover::send_signal;
 use crate::groups::{create_group, run_in};
 use crate::masks::mask_delays;
 

@@ -1,5 +1,6 @@
 //! Restores of states that once failed with real programs.
 
+pub(crate) mod interrupted_dumps;
 mod large_files;
 mod memory_pages;
 

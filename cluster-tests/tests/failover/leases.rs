@@ -7,9 +7,11 @@ use std::process::Stdio;
 use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::output::{EXIT_UNAVAILABLE, id_of};
 use tidepool_cluster_tests::release::Release;
-use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, run_command, wait_until};
+use tidepool_cluster_tests::{
+    CommandOutput, Fleet, TestHost, run_command, send_signal, wait_until,
+};
 
-use super::{host_of, send_signal};
+use super::host_of;
 
 /// Returns whether the instance of a sandbox on this host was asked to freeze.
 pub(crate) fn is_frozen(host: &TestHost, id: &str) -> bool {

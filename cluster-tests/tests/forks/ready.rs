@@ -4,10 +4,9 @@ use serde_json::Value;
 use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::host::is_init;
 use tidepool_cluster_tests::output::{EXIT_CONFLICT, EXIT_INVALID, id_of, stdout_of};
-use tidepool_cluster_tests::{Fleet, TestHost, wait_until};
+use tidepool_cluster_tests::{Fleet, TestHost, send_signal, wait_until};
 
 use crate::failover::leases::is_frozen;
-use crate::failover::send_signal;
 use crate::incidents::list_incidents;
 
 const DESCRIBE: &str = "cat /proc/sys/kernel/hostname /etc/hostname /etc/hosts; env | sort

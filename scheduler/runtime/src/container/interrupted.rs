@@ -6,10 +6,10 @@ use super::containers::Containers;
 use crate::checkpoint::{CALL_NOTE, WORKER_LOG};
 use crate::error::{Result, SandboxError, blocking};
 use crate::mount_table::remove_tree;
+use crate::processes::{find_field, read_lossy};
 use crate::resources::Resources;
 use crate::root::stage::Stage;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -91,16 +91,23 @@ fn find_program(dir: &Path) -> Option<u32> {
     let me = std::process::id();
     fs::read_dir("/proc").ok()?.flatten().find_map(|entry| {
         let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
-        // Another user's process may only claim to work there.
-        let is_own = entry.metadata().ok()?.uid() == rustix::process::geteuid().as_raw();
         let arguments = fs::read(entry.path().join("cmdline")).ok()?;
         let mut paths = arguments.split(|b| *b == 0).map(as_path);
         let is_worker = || {
             let log = fs::read_link(entry.path().join("fd/2"));
             log.is_ok_and(|log| log.starts_with(dir) && log.ends_with(WORKER_LOG))
         };
-        (is_own && pid != me && (paths.any(|p| p.starts_with(dir)) || is_worker())).then_some(pid)
+        let works_there = paths.any(|p| p.starts_with(dir)) || is_worker();
+        // Another user's process may only claim to work there.
+        (works_there && pid != me && has_own_user(pid)).then_some(pid)
     })
+}
+
+/// Compares real users, because the plugin gives a working CRIU the sandbox's effective user.
+fn has_own_user(pid: u32) -> bool {
+    let status = read_lossy(format!("/proc/{pid}/status")).unwrap_or_default();
+    let real = find_field(&status, "Uid:").and_then(|ids| ids.split_whitespace().next());
+    real.and_then(|id| id.parse().ok()) == Some(rustix::process::getuid().as_raw())
 }
 
 fn as_path(argument: &[u8]) -> &Path {

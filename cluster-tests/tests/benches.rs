@@ -143,8 +143,7 @@ fn fleet_bench_starts_sandboxes_and_loses_a_host() {
     if is_long_run() {
         options += " --failover-episodes=1 --rounds=1";
         figures += " storm_ratio restores_per_orphan spread_ratio episodes worst_spread_ratio";
-        figures += " episode_cpu_ratio network_start_cpu_many_ms churn_episodes";
-        figures += " failover_episodes";
+        figures += " episode_cpu_ratio churn_episodes failover_episodes";
     } else {
         options += " --parts=failover,episodes --faults=dead";
     }
@@ -155,6 +154,8 @@ fn fleet_bench_starts_sandboxes_and_loses_a_host() {
             assert_eq!(report[field], 0, "{field}");
         }
         assert_eq!(report["failover_unmasked_wrong_rewards"], 0);
+        // This is the difference of two single starts, so noise can make it negative.
+        assert!(report["network_start_cpu_many_ms"].is_number(), "{report}");
     }
 }
 

@@ -56,7 +56,10 @@ def test_harness_continues_from_its_checkpoint_on_another_host(
         asked.append(step)
         if asked == [0, 1]:
             [name] = list_e2b_sandboxes()
-            client.get(name).checkpoint()
+            sandbox = client.get(name)
+            # Without this command, the host would save the later steps while the model is slow.
+            sandbox.start("sleep infinity", checkpoint_every=0)
+            sandbox.checkpoint()
         if asked == [0, 1, 2, 3]:
             [name] = list_e2b_sandboxes()
             inject_fault(f"kill-host {name}")

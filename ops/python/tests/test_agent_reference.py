@@ -30,7 +30,7 @@ from inspect_ai.dataset import Sample
 from inspect_ai.model import ModelOutput, ModelUsage, get_model
 from inspect_ai.solver import generate, use_tools
 from inspect_ai.tool import ToolDef, bash
-from inspect_ai.util import sandbox
+from inspect_ai.util import SandboxEnvironmentLimits, sandbox
 from langchain_core.language_models import GenericFakeChatModel
 from langchain_core.messages import AIMessage
 from minisweagent.agents.default import DefaultAgent
@@ -139,6 +139,13 @@ def answer_in_inspect(messages, *_):
     return output
 
 
+def correct_start_of_huge_output(text):
+    """Under Docker, inspect_ai drops whole reads of a pipe, so it may keep less than its limit."""
+    kept = subprocess.check_output(STEPS["huge output"].command, shell=True, text=True)
+    kept = kept[-SandboxEnvironmentLimits.MAX_EXEC_OUTPUT_SIZE :]
+    return re.sub(r"(?s)(?<=<START_TOOL_OUTPUT>\n).{8192}", kept[:8192], text)
+
+
 def test_inspect_ai_sees_the_same_as_under_docker(engine, tmp_path):
     service = {"image": IMAGE, "x-local": True, "command": "tail -f /dev/null"}
     service |= {"working_dir": WORKDIR, "network_mode": "none", "stop_grace_period": "1s"}
@@ -168,7 +175,10 @@ def test_inspect_ai_sees_the_same_as_under_docker(engine, tmp_path):
 
     staying = dict.fromkeys(UNSTARTABLE[1:], "^ok: cannot enter the working directory")
     staying["write to a directory"] = "Is a directory"
-    assert_same_but(*map(list_results, log.samples), staying)
+    expected, seen = map(list_results, log.samples)
+    if "huge output" in STEPS:
+        expected["huge output"] = correct_start_of_huge_output(expected["huge output"])
+    assert_same_but(expected, seen, staying)
 
 
 def test_mini_swe_agent_sees_the_same_as_under_docker(engine):

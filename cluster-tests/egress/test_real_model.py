@@ -15,7 +15,9 @@ from launcher import wait_until
 from outside import PRIVATE
 from test_model_calls import crash, list_mask, list_turns
 
-SERVER = f"{PRIVATE}:8080"
+# The servers of `corpus.py` keep llama.cpp's usual port for all later tests.
+PORT = 8090
+SERVER = f"{PRIVATE}:{PORT}"
 # Only its first call is repeated. Its last call sends token ids.
 AGENT = """import json, sys, time, urllib.request
 def ask(path, retries=0, **fields):
@@ -39,12 +41,12 @@ print(json.dumps(ask("/completion", prompt=ids, n_predict=20)["content"]))"""
 def count_generations(outside, tmp_path):
     directory, log = os.environ["TIDEPOOL_TEST_LLAMA"], tmp_path / "log"
     argv = [*outside.enter_servers(), f"{directory}/env/bin/llama-server", "--threads", "1"]
-    argv += ["--model", f"{directory}/model.gguf", "--host", PRIVATE, "--port", "8080"]
+    argv += ["--model", f"{directory}/model.gguf", "--host", PRIVATE, "--port", str(PORT)]
 
     def is_ready():
         assert server.poll() is None, log.read_text()
         with suppress(OSError):
-            return urllib.request.urlopen(f"http://{SERVER}/health").status == 200
+            return urllib.request.urlopen(f"http://{SERVER}/health", timeout=5).status == 200
 
     with log.open("w") as output, subprocess.Popen(argv, stdout=output, stderr=output) as server:
         try:

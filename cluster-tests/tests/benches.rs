@@ -135,6 +135,9 @@ fn fleet_bench_starts_sandboxes_and_loses_a_host() {
     let mut bench = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/bench"));
     bench.args(["fleet", "--binaries"]);
     bench.arg(program("tidepool-host").with_file_name(""));
+    // The episodes' time limits rest on the masks for delays, which `ops/test` turns off.
+    bench.env_remove("TIDEPOOL_MASK_LOST_TIME");
+    bench.env_remove("TIDEPOOL_MASK_CPU_WAIT");
     let mut options = "--sandboxes=6 --hosts=3 --burst=9 --host-mib=128 --episodes=2".to_owned();
     // The first fault hits a sandbox within seconds, and the next faults follow at once.
     options += " --worker-episodes=4 --death-every=2";

@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::Epoch;
 use crate::api::{Incident, IncidentKind, Incidents};
 use crate::turn::{Evidence, TurnRecord};
 
@@ -33,12 +34,31 @@ pub enum TurnNote {
         total_ms: u64,
         debt_ms: u64,
     },
+    /// The epoch of a turn that keeps the checkpoint of an earlier epoch.
+    Epoch(Epoch),
 }
 
 impl Evidence {
     pub fn add_note(&mut self, note: &TurnNote) {
         let json = serde_json::to_string(note).expect("a note has only text keys");
         self.reasons.push(format!("{NOTE}{json}"));
+    }
+
+    /// For a turn without a checkpoint of its own. `saved` is the epoch of the kept checkpoint.
+    pub fn add_epoch(&mut self, epoch: Epoch, saved: Epoch) {
+        if epoch != saved {
+            self.add_note(&TurnNote::Epoch(epoch));
+        }
+    }
+
+    /// Returns the turn's epoch, or an earlier one for a turn of an older release. `saved` is the
+    /// epoch of the turn's checkpoint.
+    pub fn read_epoch(&self, saved: Epoch) -> Epoch {
+        let noted = self.iter_notes().find_map(|note| match note {
+            TurnNote::Epoch(epoch) => Some(epoch),
+            _ => None,
+        });
+        noted.unwrap_or(saved)
     }
 
     pub fn add_incidents(&mut self, incidents: &Incidents) {

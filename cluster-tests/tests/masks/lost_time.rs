@@ -174,6 +174,50 @@ fn second_failover_of_the_same_work_counts_the_first_one_too() {
 }
 
 #[test]
+fn second_failover_without_a_turn_between_masks_the_sandbox_whose_client_waits() {
+    let mut fleet = Fleet::with_options(3, |_| vec![LIMIT.into()]);
+    let host = fleet.host(0);
+    for name in ["saved", "clean", "renewed", "idle"] {
+        run(host, &format!("sandbox create {name} small --host host-2"));
+    }
+    host.exec("clean", "true");
+    run(host, "host drain host-0");
+    fleet.kill_machine(2);
+    let wait_for_arrival = |host: &TestHost, name: &str, holder: &str| {
+        wait_until("it runs elsewhere", || {
+            let shown = run(host, &format!("sandbox show {name}"));
+            shown["host"] == holder && shown["mask"].is_array()
+        });
+    };
+    for name in ["saved", "clean", "renewed", "idle"] {
+        wait_for_arrival(fleet.host(0), name, "host-1");
+    }
+    // This turn takes no checkpoint, and still tells of the first failover.
+    fleet.host(0).exec("renewed", "true");
+    run(fleet.host(0), "fork idle fork");
+    let since = Instant::now();
+    fleet.host_mut(2).start();
+    fleet.wait_for_replicas(3);
+    outlast_limit(since);
+    for name in ["saved", "clean", "renewed", "idle", "fork"] {
+        wait_for_arrival(fleet.host(0), name, "host-1");
+    }
+    fleet.kill_machine(1);
+    let host = fleet.host(0);
+    let clients = ["saved", "clean", "renewed", "fork"].map(|name| {
+        let mut command = host.command(["exec", name, "--", "true"]);
+        command.stdout(Stdio::piped()).spawn().unwrap()
+    });
+    let masks = clients.map(|client| {
+        let result = CommandOutput::wait_for(client).json();
+        list_incidents(&result["turn"]).contains(&"time_lost!".into())
+    });
+    assert_eq!(masks, [true, true, false, false]);
+    wait_for_arrival(host, "idle", "host-2");
+    assert_eq!(read_mask(host, "idle"), [""; 0]);
+}
+
+#[test]
 fn hang_of_a_daemon_masks_the_request_that_has_waited_through_it() {
     let host = TestHost::with_options([LIMIT.into()]);
     host.create("awaited");

@@ -76,6 +76,8 @@ pub struct LostTime {
     stalls: VecDeque<Span>,
     waits: VecDeque<Span>,
     rerun: Option<Rerun>,
+    /// The gap of a further failover, and the time from which a loss in that gap counts.
+    further_gap: Option<(Span, u64)>,
     /// The last balance that has reached the limit, until its incident is taken.
     excess: Option<Balance>,
 }
@@ -90,6 +92,7 @@ impl LostTime {
             stalls: VecDeque::new(),
             waits: VecDeque::new(),
             rerun: None,
+            further_gap: None,
             excess: None,
         }
     }
@@ -152,8 +155,23 @@ impl LostTime {
         });
     }
 
+    /// Notes the gap of a failover whose lost instance began after the newest turn, which has ended
+    /// at `since`. A client that waits in this gap may have waited through the earlier gap too, and
+    /// for two discarded runs. So any loss in this gap reaches back to `since`.
+    pub fn note_further_gap(&mut self, since: u64, gap: Span) {
+        self.further_gap = Some((gap, since));
+        for loss in self.losses.clone() {
+            self.note_loss(loss);
+        }
+    }
+
     /// Notes a time in which the host has kept the sandbox from its work, or a client waiting.
-    pub fn note_loss(&mut self, span: Span) {
+    pub fn note_loss(&mut self, mut span: Span) {
+        if let Some((gap, since)) = self.further_gap
+            && gap.intersect(span).length() > 0
+        {
+            span.from = span.from.min(since);
+        }
         let mut new = Span {
             from: span.from.max(self.settled.at),
             to: span.to,

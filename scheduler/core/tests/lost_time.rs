@@ -93,6 +93,25 @@ fn rerun_after_a_short_gap_masks_nothing_and_keeps_the_sum() {
 }
 
 #[test]
+fn wait_in_a_further_gap_counts_from_the_newest_turn_in_whichever_order() {
+    let (gap, wait) = (span(9000, 12_000), span(11_000, 12_000));
+    for is_wait_first in [false, true] {
+        let mut meter = LostTime::new(LIMIT);
+        if is_wait_first {
+            meter.note_loss(wait);
+        }
+        meter.note_further_gap(1000, gap);
+        meter.note_stall(gap);
+        meter.note_loss(span(12_000, 12_500));
+        if !is_wait_first {
+            assert_eq!((meter.has_incident(), meter.total_ms()), (false, 500));
+            meter.note_wait(wait);
+        }
+        assert_eq!((meter.has_incident(), meter.total_ms()), (true, 11_500));
+    }
+}
+
+#[test]
 fn stall_counts_only_while_somebody_waits_in_whichever_order() {
     let mut meter = LostTime::new(LIMIT);
     meter.note_stall(span(0, 60_000));

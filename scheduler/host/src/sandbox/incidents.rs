@@ -43,6 +43,9 @@ impl Sandbox {
         let page = book.lock().write_page(record.turn, end);
         page.add_to(record);
         (self.lost_time.lock()).add_to(&mut record.evidence, record.ended_ms);
+        if let Some((_, saved)) = &state.previous {
+            record.evidence.add_epoch(state.epoch, saved.epoch);
+        }
         Some(page)
     }
 

@@ -259,6 +259,9 @@ impl NewTurn<'_> {
             evidence.add_egress(&ledger.notes.list_untold());
         }
         self.add_notes(command, &mut evidence);
+        if let (None, Some((_, saved))) = (checkpoint, self.previous) {
+            evidence.add_epoch(self.epoch, saved.epoch);
+        }
         let mut record = TurnRecord {
             turn: self.number,
             key: command.key.clone(),

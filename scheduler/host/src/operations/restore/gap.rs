@@ -62,17 +62,21 @@ impl Restore<'_> {
         let waits_for_outside = !notes.calls.is_empty() || notes.connection.is_some();
         let has_work =
             has_processes && (waits_for_outside || is_sleep_delayed(running.next_wake, gap));
-        // The last instance began from this checkpoint too, and has left no turn that tells of its
-        // own gap and rerun. So all time since the checkpoint counts.
-        let saved = &target.stored;
-        if has_work && saved.turn == newest.turn && running.local.epoch.0 > saved.epoch.0 + 1 {
+        // The last instance began after the newest turn, and has left no turn that tells of its
+        // own gap and rerun. So all time since that turn counts, for work or for a waiting client.
+        // The start that follows a planned end is no failover.
+        let first = newest.evidence.read_epoch(target.stored.epoch).next();
+        let is_further = running.local.epoch.0 > first.0 + u64::from(has_stood);
+        if has_work && is_further {
             gap.from = gap.from.min(newest.ended_ms);
         }
         let (time, limit) = (stopped, self.host.config.limit_lost_time());
         let freeze = Some(Disturbance::Freeze { time, limit }.judge());
         let freeze = freeze.filter(|own| own.masked && has_stood && has_processes);
         let lost_time = &mut *lost_time.lock();
-        if !has_stood {
+        if is_further {
+            lost_time.note_further_gap(newest.ended_ms, gap);
+        } else if !has_stood {
             lost_time.note_rerun(gap, has_work);
         }
         match freeze {

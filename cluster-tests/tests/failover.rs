@@ -9,6 +9,7 @@ mod names;
 mod old_records;
 mod repair;
 mod repetitions;
+mod signals;
 mod spot;
 
 use std::ffi::OsStr;

@@ -104,6 +104,7 @@ pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
         .merge_from(egress::list_forwarded_routes().into_openapi())
         .merge_from(egress::list_running_routes().into_openapi())
         .merge_from(sandboxes::list_waking_routes().into_openapi())
+        .merge_from(sandboxes::list_running_routes().into_openapi())
         .merge_from(forks::list_merging_routes().into_openapi())
         .merge_from(sleep::list_routes().into_openapi())
         .merge_from(handles::list_quiet_routes().into_openapi())
@@ -142,6 +143,7 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .merge(sandboxes::list_forwarded_routes());
     let of_running = inside::list_routes()
         .merge(egress::list_running_routes())
+        .merge(sandboxes::list_running_routes())
         .merge(handles::list_waking_routes())
         .route_layer(awake)
         .merge(resize::list_routes())

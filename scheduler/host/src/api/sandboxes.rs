@@ -104,7 +104,11 @@ pub(super) fn list_waking_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(pause_sandbox))
         .routes(routes!(resume_sandbox))
         .routes(routes!(take_checkpoint))
-        .routes(routes!(signal_exec))
+}
+
+/// The routes that wake a sleeping sandbox, and also wait for its failover.
+pub(super) fn list_running_routes() -> OpenApiRouter<Arc<Host>> {
+    OpenApiRouter::new().routes(routes!(signal_exec))
 }
 
 /// The result of a prefetch, which is `null`.

@@ -1,5 +1,6 @@
 //! Listing and signalling the commands under way in a sandbox. The API calls this.
 
+use tidepool_proto::ErrorReason;
 use tidepool_proto::api::*;
 use tidepool_runtime::{
     ErrorKind as InitErrorKind, JobControl, JobInfo, SandboxError, SignalScope,
@@ -104,11 +105,19 @@ pub(crate) async fn signal_exec(
     signal: u8,
 ) -> Result<()> {
     let sandbox = host.sandboxes.find(which)?;
+    if sandbox.instance().is_none() {
+        // A restore under way has this lock.
+        drop(sandbox.lock_turn_state().await);
+    }
     if sandbox.state() == SandboxState::Paused {
         return Err(sandbox.describe_pause());
     }
     let init = find_init_of(&sandbox.list_members(), key).await;
-    let init = init.ok_or_else(|| describe_unknown_exec(&sandbox, key))?;
+    // Clients take an unknown command for an ended one, but a restore may be about to bring it back.
+    let init = init.ok_or_else(|| match sandbox.describe_absence() {
+        absence if absence.reason != Some(ErrorReason::Dead) => absence,
+        _ => describe_unknown_exec(&sandbox, key),
+    })?;
     sandbox.note_signal(host, key).await;
     let send = async {
         match init

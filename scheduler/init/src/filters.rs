@@ -40,6 +40,12 @@ impl Process {
         };
         sys::count_unread(&pipe) > 0 || !(has_writer(&pipe) || self.list_children().is_empty())
     }
+
+    /// A shell that is preempted while it collects a child has no child left, and its status says
+    /// that it sleeps. Only this file tells such a process from a sleeper.
+    fn is_runnable(&self) -> bool {
+        fs::read(self.locate("syscall")).is_ok_and(|call| call.starts_with(b"running"))
+    }
 }
 
 /// The job whose first process has ended.
@@ -143,7 +149,7 @@ fn list_resting(processes: &[Process]) -> Option<Vec<String>> {
             let status = fs::read(thread.ok()?.path().join("status")).ok()?;
             resting.push(describe_rest(&String::from_utf8_lossy(&status))?);
         }
-        if process.input.is_some() && process.has_work() {
+        if process.input.is_some() && (process.has_work() || process.is_runnable()) {
             return None;
         }
     }
@@ -183,6 +189,34 @@ mod tests {
         holder.kill().unwrap();
         holder.wait().unwrap();
         assert!(is_due);
+    }
+
+    #[test]
+    fn filter_that_is_preempted_while_it_collects_its_child_is_awaited() {
+        // SAFETY: an empty set is all zeros, and the set outlives the calls. Children inherit it.
+        unsafe {
+            let mut cpus = std::mem::zeroed();
+            libc::CPU_SET(libc::sched_getcpu() as usize, &mut cpus);
+            libc::sched_setaffinity(0, size_of_val(&cpus), &raw const cpus);
+        }
+        for _ in 0..200 {
+            let mut shell = Command::new("bash");
+            shell.args(["-c", r#"read -r line; echo "$(env true)$line""#]);
+            shell.stdin(Stdio::piped()).stdout(Stdio::piped());
+            let mut filter = shell.spawn().unwrap();
+            filter.stdin.take().unwrap().write_all(b"x\n").unwrap();
+            let output = OwnedFd::from(filter.stdout.take().unwrap());
+            let pid = filter.id() as libc::pid_t;
+            let processes = [read_process(pid, NO_JOB).unwrap()];
+            let look = || list_resting(&processes);
+            while sys::count_unread(&output) == 0 {
+                // Each wake takes the CPU from the filter.
+                std::thread::sleep(std::time::Duration::from_micros(20));
+                let rests = look().is_some_and(|first| look() == Some(first));
+                assert!(!rests || sys::count_unread(&output) > 0);
+            }
+            filter.wait().unwrap();
+        }
     }
 
     #[test]

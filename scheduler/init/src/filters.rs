@@ -42,7 +42,7 @@ impl Process {
     }
 
     /// A shell that is preempted while it collects a child has no child left, and its status says
-    /// that it sleeps. Only this file tells such a process from a sleeper.
+    /// that it sleeps. `/proc/PID/syscall` tells such a process from a sleeper.
     fn is_runnable(&self) -> bool {
         fs::read(self.locate("syscall")).is_ok_and(|call| call.starts_with(b"running"))
     }

@@ -113,7 +113,7 @@ pub(crate) async fn signal_exec(
         return Err(sandbox.describe_pause());
     }
     let init = find_init_of(&sandbox.list_members(), key).await;
-    // Clients take an unknown command for an ended one, but a restore may be about to bring it back.
+    // Clients take an unknown command for an ended one, but a restore may still bring it back.
     let init = init.ok_or_else(|| match sandbox.describe_absence() {
         absence if absence.reason != Some(ErrorReason::Dead) => absence,
         _ => describe_unknown_exec(&sandbox, key),

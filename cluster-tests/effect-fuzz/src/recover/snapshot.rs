@@ -195,12 +195,14 @@ impl Reader {
         // Inside, the first process is closed to others.
         let own = std::process::id();
         let namespace = pid_ns_inode(if init == 1 { own } else { init })?;
+        // Inside, init has made a parent for this reader, which ends with the reader.
+        let left_out = [init, own, std::os::unix::process::parent_id()];
         let mut statuses = BTreeMap::new();
         for entry in fs::read_dir("/proc")? {
             let Some(pid) = entry?.file_name().to_str().and_then(|n| n.parse().ok()) else {
                 continue;
             };
-            if pid != init && pid != own && pid_ns_inode(pid).is_ok_and(|ns| ns == namespace) {
+            if !left_out.contains(&pid) && pid_ns_inode(pid).is_ok_and(|ns| ns == namespace) {
                 match Status::read(pid) {
                     Ok(status) => drop(statuses.insert(status.inside, status)),
                     // A program of a launcher that has ended.

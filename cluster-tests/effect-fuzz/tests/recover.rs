@@ -4,7 +4,7 @@
 use anyhow::{Result, ensure};
 use tidepool_cluster_tests::is_long_run;
 
-use crate::common::{FuzzerRun, run_fuzzer};
+use crate::common::{FuzzerRun, run_fuzzer, run_fuzzer_with};
 
 /// Launchers are left to long runs: on a busy machine they need more time than a test has.
 const KINDS: &str = "actors,links,keys,rollbacks,forks";
@@ -84,8 +84,9 @@ fn services_keep_the_files_that_lose_their_names_in_shared_volumes() -> Result<(
     Ok(())
 }
 
-fn run_compare(arguments: &[&str]) -> Result<FuzzerRun> {
-    run_fuzzer(&[&["compare", "--json"], arguments].concat(), "findings")
+fn run_compare(variables: &[(&str, &str)], arguments: &[&str]) -> Result<FuzzerRun> {
+    let arguments = [&["compare", "--json"], arguments].concat();
+    run_fuzzer_with(variables, &arguments, "findings")
 }
 
 #[test]
@@ -96,7 +97,7 @@ fn program_sees_the_same_with_and_without_restores() -> Result<()> {
     } else {
         ("0..1", 25)
     };
-    let run = run_compare(&["--seeds", seeds, "--turns", "25"])?;
+    let run = run_compare(&[], &["--seeds", seeds, "--turns", "25"])?;
     ensure!(run.found_nothing, "{}", run.text);
     ensure!(run.counts["turns"] == turns, "{}", run.counts);
     Ok(())
@@ -111,8 +112,12 @@ fn faults_of_b337477_are_found() -> Result<()> {
         ("tcp", "undisturbed: tcp: "),
         ("unix", "; disturbed: unix: /root/sockets is "),
     ];
+    // These are faults of restores, whatever the probe set. Each seed starts a daemon, and Linux
+    // 6.18 needs minutes to reject the probes of this release.
+    let without_probes = [("TIDEPOOL_PROBES", "walk")];
     for (area, phrase) in faults {
-        let run = run_compare(&["--release", "b337477", "--seeds", "0..8", "--only", area])?;
+        let arguments = ["--release", "b337477", "--seeds", "0..8", "--only", area];
+        let run = run_compare(&without_probes, &arguments)?;
         ensure!(run.text.contains(phrase), "{area}: {}", run.text);
     }
     Ok(())

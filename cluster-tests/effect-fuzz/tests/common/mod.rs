@@ -15,8 +15,18 @@ pub(crate) struct FuzzerRun {
 
 /// Runs the fuzzer. `findings_field` is the field of its JSON document with the number of findings.
 pub(crate) fn run_fuzzer(arguments: &[&str], findings_field: &str) -> Result<FuzzerRun> {
+    run_fuzzer_with(&[], arguments, findings_field)
+}
+
+/// As [`run_fuzzer`], with further variables, which the fuzzer's daemons get too.
+pub(crate) fn run_fuzzer_with(
+    variables: &[(&str, &str)],
+    arguments: &[&str],
+    findings_field: &str,
+) -> Result<FuzzerRun> {
     let ran = Command::new(env!("CARGO_BIN_EXE_tidepool-effect-fuzz"))
         .args(arguments)
+        .envs(variables.iter().copied())
         .stderr(Stdio::inherit())
         .output()?;
     let text = String::from_utf8_lossy(&ran.stdout).into_owned();

@@ -49,6 +49,9 @@ class Cluster:
         chosen += f" --field-selector spec.nodeName=node{node},status.phase=Running"
         return self.kubectl(f"get pods -o name {chosen}").split()
 
+    def list_uids(self, objects: str) -> set[str]:
+        return set(self.kubectl(f"get {objects} -o jsonpath={{.items[*].metadata.uid}}").split())
+
     def operate(self, words: str) -> Any:
         """Runs `tidepool` as an operator, on the node that no step takes away."""
         pod = " ".join(self.list_pods("host", 1))

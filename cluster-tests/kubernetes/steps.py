@@ -121,14 +121,12 @@ class Steps:
         self.move_agents(2)
 
     def upgrade(self) -> None:
-        uids = (
-            "get pods -l app.kubernetes.io/component!=anchor -o jsonpath={.items[*].metadata.uid}"
-        )
-        old = set(self.cluster.kubectl(uids).split())
+        pods = "pods -l app.kubernetes.io/component!=anchor"
+        old = self.cluster.list_uids(pods)
         self.write_values("--certificate-lifetime=90d")
         with self.expect_same_processes():
             self.run_manual("Upgrade")
-            expect("the pods that stayed", set(), old & set(self.cluster.kubectl(uids).split()))
+            expect("the pods that stayed", set(), old & self.cluster.list_uids(pods))
 
     def deleted_pod(self) -> None:
         with self.expect_same_processes():
@@ -165,7 +163,11 @@ class Steps:
         self.cluster.kubectl("delete node node3")
 
     def deleted_store(self) -> None:
-        self.cluster.kubectl("delete pods -l app.kubernetes.io/component=store")
+        pods = "pods -l app.kubernetes.io/component=store"
+        old = self.cluster.list_uids(pods)
+        # kubectl 1.34 waits without end if a pod's successor of the same name is there already.
+        self.cluster.kubectl(f"delete {pods} --wait=false")
+        wait_until("all are new", lambda: len(self.cluster.list_uids(pods) - old) == len(old))
         self.wait_for_health()
 
     def reinstall(self) -> None:

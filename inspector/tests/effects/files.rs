@@ -14,6 +14,7 @@ use tidepool_inspector_testing::create_scratch_dir;
 use crate::cases::Case;
 use crate::sandbox::{Watched, inode, list_possible_cases, start_sandbox};
 use crate::sets::with_each_inode_set;
+use crate::skips::check_each_case;
 
 pub(crate) fn every_operation_dirties_its_path() -> Result<()> {
     with_each_inode_set(check_every_operation)
@@ -28,17 +29,7 @@ pub(crate) fn inodes_of(files: &FileEffects) -> Option<HashSet<u64>> {
 
 /// Runs every case with one probe set that names inodes.
 pub(crate) fn check_every_operation(options: &InspectorOptions) -> Result<()> {
-    let mut watched = Watched::start(options)?;
-    let failures: Vec<String> = list_possible_cases()
-        .filter_map(|case| {
-            check_operation(&mut watched, case)
-                .err()
-                .map(|e| format!("{}: {e:?}", case.name))
-        })
-        .collect();
-    println!("{} operations", list_possible_cases().count());
-    ensure!(failures.is_empty(), "{}", failures.join("\n"));
-    Ok(())
+    check_each_case(options, list_possible_cases().collect(), check_operation)
 }
 
 fn check_operation(watched: &mut Watched, case: &Case) -> Result<()> {

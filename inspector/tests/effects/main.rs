@@ -12,6 +12,7 @@ mod outside;
 mod processes;
 mod sandbox;
 mod sets;
+mod skips;
 mod surroundings;
 mod thaws;
 mod uring;
@@ -103,7 +104,7 @@ fn main() -> ExitCode {
     let mut passed = 0;
     for (name, test) in TESTS.iter().filter(|(name, _)| chosen(name)) {
         // Unwinding drops all values of the test, and tests share nothing.
-        let outcome = panic::catch_unwind(AssertUnwindSafe(test));
+        let outcome = panic::catch_unwind(AssertUnwindSafe(|| skips::repeat_after_skips(test)));
         if matches!(outcome, Ok(Ok(()))) {
             passed += 1;
             println!("test {name} ... ok");

@@ -15,6 +15,7 @@ use tidepool_inspector::{
 use tidepool_inspector_testing::{HANG_TIMEOUT, TestSandbox, create_scratch_dir};
 
 use crate::cases::{CASES, Case};
+use crate::skips::note_reading;
 
 /// Starts a sandbox with the files of all cases in its lower layer.
 pub(crate) fn start_sandbox() -> Result<TestSandbox> {
@@ -71,7 +72,9 @@ impl Watched {
     }
 
     pub(crate) fn take(&self) -> Result<Effects> {
-        Ok(self.inspector.take(self.slot)?)
+        let effects = self.inspector.take(self.slot)?;
+        note_reading(&effects);
+        Ok(effects)
     }
 
     /// Ends a turn like the scheduler: take, then re-arm the dirty files.

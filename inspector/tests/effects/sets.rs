@@ -54,30 +54,37 @@ pub(crate) fn trampoline_set_sees_every_operation_or_is_refused() -> Result<()> 
 
 #[cfg(target_arch = "x86_64")]
 pub(crate) fn syscalls_set_reports_possible_changes() -> Result<()> {
-    let mut watched = Watched::start(&only(ProbeSet::Syscalls))?;
-    // Something may have been mapped before the first reading.
-    watched.take()?;
-    let mut failures = Vec::new();
-    for case in list_possible_cases() {
-        // A mapping or an io_uring would make all later readings report `Everything`.
-        // `syscalls_set_reports_mapped_files` tests them.
-        if ["mapping", "store", "io_uring"]
-            .iter()
-            .any(|n| case.name.contains(n))
-        {
-            continue;
-        }
+    // A mapping or an io_uring would make all later readings report `Everything`.
+    // `syscalls_set_reports_mapped_files` tests them.
+    let lasting = ["mapping", "store", "io_uring"];
+    let cases = Vec::from_iter(
+        list_possible_cases().filter(|case| !lasting.iter().any(|n| case.name.contains(n))),
+    );
+    let options = only(ProbeSet::Syscalls);
+    crate::skips::check_each_case(&options, cases.clone(), |watched, case| {
         watched.sandbox.run(&format!("prepare {}", case.name))?;
         watched.take()?;
         watched.sandbox.run(&format!("act {}", case.name))?;
         match watched.take()?.files {
             FileEffects::Everything { reason } if reason.contains("system call") => {}
-            other => failures.push(format!("{}: {other:?}", case.name)),
+            other => bail!("{other:?}"),
         }
         let again = watched.take()?.files;
-        ensure!(again.is_none(), "{} twice: {again:?}", case.name);
+        ensure!(again.is_none(), "twice: {again:?}");
+        Ok(())
+    })?;
+    crate::skips::repeat_after_skips(|| check_harmless_calls(&options, &cases))
+}
+
+#[cfg(target_arch = "x86_64")]
+fn check_harmless_calls(options: &InspectorOptions, cases: &[&crate::cases::Case]) -> Result<()> {
+    let mut watched = Watched::start(options)?;
+    // The cases leave files of each kind to read.
+    for case in cases {
+        watched.sandbox.run(&format!("prepare {}", case.name))?;
+        watched.sandbox.run(&format!("act {}", case.name))?;
     }
-    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    watched.take()?;
     for _ in 0..3 {
         watched.sandbox.run("read")?;
         let files = watched.take()?.files;

@@ -25,7 +25,7 @@ pub(crate) fn note_reading(effects: &Effects) {
 }
 
 /// Returns the result of a check, unless a skip has made the check fail: that is the outer error.
-fn attempt(check: impl FnOnce() -> Result<()>) -> Result<Result<()>> {
+fn attempt_check(check: impl FnOnce() -> Result<()>) -> Result<Result<()>> {
     let result = check();
     if HAS_SKIPPED.swap(false, Ordering::Relaxed) {
         result.map(Ok)
@@ -37,12 +37,12 @@ fn attempt(check: impl FnOnce() -> Result<()>) -> Result<Result<()>> {
 /// Runs a check until it passes, or fails without a skip.
 pub(crate) fn repeat_after_skips(check: impl Fn() -> Result<()>) -> Result<()> {
     for _ in 1..ATTEMPTS {
-        match attempt(&check) {
+        match attempt_check(&check) {
             Ok(result) => return result,
             Err(e) => println!("again, after a skipped hook: {e:#}"),
         }
     }
-    attempt(check)?
+    attempt_check(check)?
 }
 
 /// Checks all cases in one sandbox, and those that a skip has failed again in a new sandbox.
@@ -59,7 +59,7 @@ pub(crate) fn check_each_case(
         println!("{} operations", cases.len());
         let mut watched = Watched::start(options)?;
         cases.retain(|case| {
-            let outcome = attempt(|| check(&mut watched, case));
+            let outcome = attempt_check(|| check(&mut watched, case));
             if let Ok(Err(e)) = &outcome {
                 failures.push(format!("{}: {e:?}", case.name));
             }

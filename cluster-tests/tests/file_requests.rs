@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::{stdout_of, verdict_of};
-use tidepool_cluster_tests::{SharedHost, run_command};
+use tidepool_cluster_tests::{SharedHost, run_command, wait_until};
 use tidepool_proto::api::files::FileQuery;
 
 /// Keeps making and removing files in `/logs`, beside 100 that stay.
@@ -69,9 +69,19 @@ fn large_upload_stays_whole_beside_dumps_and_fails_with_its_cause() {
     for name in ["a", "b"] {
         let target = format!("{name}:/large");
         let mut copy = host.command(["cp", &local, &target]).spawn().unwrap();
+        let mut sleepers = 0;
         let status = loop {
             let turn = host.exec(name, "sleep 999 >/dev/null 2>&1 &");
-            assert!(["processes", "full"].contains(&verdict_of(&turn)), "{turn}");
+            sleepers += 1;
+            if !["processes", "full"].contains(&verdict_of(&turn)) {
+                // The upload's turn came between the command and its turn, and has the sleeper.
+                let number = turn["turn"]["turn"].as_u64().unwrap();
+                let earlier = host.api().ask(calls::list_turns(name, number - 1, 1));
+                let earlier = &earlier.unwrap()[0];
+                let is_upload = earlier.command.contains("/large");
+                assert!(is_upload && earlier.verdict.processes(), "{earlier:?}");
+                break copy.wait().unwrap();
+            }
             if let Some(status) = copy.try_wait().unwrap() {
                 break status;
             }
@@ -80,6 +90,10 @@ fn large_upload_stays_whole_beside_dumps_and_fails_with_its_cause() {
         host.cli(["restore", name, "--force"]).json();
         let seen = stdout_of(&host.exec(name, "cksum </large"));
         assert_eq!(seen.trim(), sum.trim());
+        wait_until("each sleeper is back", || {
+            let count = host.exec(name, "grep -lsx sleep /proc/[0-9]*/comm | wc -l");
+            stdout_of(&count).trim() == sleepers.to_string()
+        });
     }
     host.exec("a", "head -c 30000000 /dev/urandom >/ballast");
     let refused = host.cli(["cp", &local, "a:/second"]);

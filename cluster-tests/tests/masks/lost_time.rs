@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::{id_of, stdout_of};
-use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, run_command, wait_until};
+use tidepool_cluster_tests::{
+    CommandOutput, Fleet, TestHost, run_command, send_signal, wait_until,
+};
 use tidepool_proto::api::ExecRequest;
 
 use super::{list_kinds, mask_delays, read_mask, run};
@@ -20,11 +22,15 @@ const PAUSE: Duration = Duration::from_millis(1500);
 const LIMIT: &str = "--mask-lost-time=10s";
 const COUNTS_WAITS: &str = "Tidepool-Counts-Waits: true\r\n";
 
-/// Sends a command, and reads no response. Each of the further `headers` ends its line.
 fn send_exec(host: &TestHost, sandbox: &str, headers: &str, script: &str) -> UnixStream {
     let body = serde_json::json!({"argv": ["sh", "-c", script]}).to_string();
+    send_post(host, &format!("{sandbox}/exec"), headers, &body)
+}
+
+/// Sends a request, and reads no response. Each of the further `headers` ends its line.
+fn send_post(host: &TestHost, path: &str, headers: &str, body: &str) -> UnixStream {
     let request = format!(
-        "POST /v1/sandboxes/{sandbox}/exec HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{headers}\
+        "POST /v1/sandboxes/{path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{headers}\
          Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
     );
@@ -275,23 +281,64 @@ fn start_apart_from_store() -> Fleet {
     fleet
 }
 
+/// Returns when all threads of a daemon have stopped. Until then, the daemon may answer a request.
+fn stop_daemon(host: &TestHost) {
+    send_signal("-STOP", host.daemon_pid());
+    wait_until("the daemon has stopped", || {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", host.daemon_pid())).unwrap();
+        (threads.flatten())
+            .filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok())
+            .all(|status| status.contains("State:\tT"))
+    });
+}
+
+#[test]
+fn wait_for_the_store_counts_during_a_checkpoint_a_merge_and_a_transaction() {
+    let fleet = start_apart_from_store();
+    let (store, host) = (fleet.host(0), fleet.host(1));
+    run(host, "fork a b");
+    host.exec("b", "touch /merged");
+    let id = id_of(&run(host, "sandbox show a"));
+    for (route, body) in [
+        ("checkpoints", ""),
+        ("merge", r#"{"from": "b", "apply": true}"#),
+        ("transaction", "{}"),
+        ("transaction/commit", ""),
+    ] {
+        // This also pays the debt back, and lets the host renew its lease.
+        let since = Instant::now();
+        wait_until("the store has worked", || since.elapsed() > PAUSE);
+        let before = read_lost_ms(host, "a");
+        stop_daemon(store);
+        let stream = send_post(host, &format!("{id}/{route}"), "", body);
+        let since = Instant::now();
+        wait_until("the fault has lasted", || since.elapsed() > PAUSE);
+        send_signal("-CONT", store.daemon_pid());
+        let response = std::io::read_to_string(stream).unwrap();
+        assert!(response.contains(r#"{"type":"done""#), "{response}");
+        let lost_ms = read_lost_ms(host, "a") - before;
+        assert!(
+            lost_ms >= PAUSE.as_millis() as u64 / 4,
+            "{route}: {lost_ms}"
+        );
+    }
+}
+
 #[test]
 fn wait_for_the_store_counts_before_a_request_reaches_its_sandbox_also_if_its_client_leaves() {
     let fleet = start_apart_from_store();
-    let (store, host) = (fleet.host(0).daemon_pid().to_string(), fleet.host(1));
+    let (store, host) = (fleet.host(0), fleet.host(1));
     let id = id_of(&run(host, "sandbox show a"));
     for (key, leaves) in [("stays", false), ("leaves", true)] {
         let before = read_lost_ms(host, "a");
-        run_command("kill", &["-STOP", &store]);
+        stop_daemon(store);
         // The host asks the store for the key before all else.
-        let head = format!("Host: a\r\nConnection: close\r\nIdempotency-Key: {key}");
-        let request = format!("POST /v1/sandboxes/{id}/checkpoints HTTP/1.1\r\n{head}\r\n\r\n");
-        let mut stream = UnixStream::connect(host.socket()).unwrap();
-        stream.write_all(request.as_bytes()).unwrap();
+        let header = format!("Idempotency-Key: {key}\r\n");
+        let stream = send_post(host, &format!("{id}/checkpoints"), &header, "");
         let since = Instant::now();
         wait_until("the fault has lasted", || since.elapsed() > PAUSE);
         let stream = (!leaves).then_some(stream);
-        run_command("kill", &["-CONT", &store]);
+        send_signal("-CONT", store.daemon_pid());
         stream.map(std::io::read_to_string).transpose().unwrap();
         wait_until(key, || {
             read_lost_ms(host, "a") >= before + PAUSE.as_millis() as u64 / 2

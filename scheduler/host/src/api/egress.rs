@@ -223,6 +223,7 @@ async fn begin_transaction(
 ) -> Response {
     stream_work(|_| async move {
         let sandbox = host.sandboxes.find(&name)?;
+        let _wait = sandbox.begin_client_wait(&host);
         let info = transactions::begin_transaction(&host, &sandbox, request).await?;
         host.events
             .record(describe_step(&actor, "began", &sandbox, &info))
@@ -241,6 +242,7 @@ async fn begin_transaction(
 async fn commit_transaction(State(host): WithHost, actor: Actor, name: SandboxRef) -> Response {
     stream_work(|_| async move {
         let sandbox = host.sandboxes.find(&name)?;
+        let _wait = sandbox.begin_client_wait(&host);
         let info = transactions::commit_transaction(&host, &sandbox).await?;
         host.events
             .record(describe_step(&actor, "committed", &sandbox, &info))

@@ -118,6 +118,7 @@ async fn merge_sandbox(
 ) -> Response {
     stream_work(|report| async move {
         let sandbox = host.sandboxes.find(&name)?;
+        let _wait = sandbox.begin_client_wait(&host);
         let from = SandboxRef::new(&request.from);
         let merged = merge::merge_sandbox(host.clone(), (&name, &from), request, report).await?;
         if let Some(turn) = merged.turn.as_ref().map(|turn| turn.turn) {

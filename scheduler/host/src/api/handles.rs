@@ -79,7 +79,8 @@ fn names_only_sandbox(request: &Request) -> bool {
     below.is_some_and(|rest| !rest.contains('/'))
 }
 
-/// Tells a sandbox for how long a request has waited, and that its client waits from now on.
+/// Tells a sandbox for how long a request has waited, and that its client waits from now on. That
+/// wait ends with the head of the response, so work behind a streamed response begins its own.
 fn count_wait<'a>(
     host: &'a Arc<Host>,
     sandbox: &'a Arc<Sandbox>,

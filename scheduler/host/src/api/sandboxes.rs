@@ -479,6 +479,7 @@ async fn list_checkpoints(
 async fn take_checkpoint(State(host): WithHost, name: SandboxRef) -> Response {
     stream_work(|_| async move {
         let sandbox = host.sandboxes.find(&name)?;
+        let _wait = sandbox.begin_client_wait(&host);
         checkpoint::checkpoint_now(&host, &sandbox).await
     })
 }

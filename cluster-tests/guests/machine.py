@@ -8,8 +8,8 @@ import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
-# Far longer than any boot with its steps. Ends a hang.
-BOOT_LIMIT_SECONDS = 3600
+# Far longer than any step. Ends a hang.
+STEP_LIMIT_SECONDS = 3600
 # The messages of systemd when it has to wait for a process during a shutdown, or gives up.
 STALLED_SHUTDOWN = re.compile(r"Waiting for process|Sending SIGKILL to PID|stop-\w+' timed out")
 CLEAN_REBOOT = "reboot: Restarting system"
@@ -104,13 +104,17 @@ def build_command(machine: Machine, steps: list[str], logs: Path) -> list[str]:
 
 
 async def copy_output(output: asyncio.StreamReader, logs: Path, report: Report) -> None:
+    """Copies the output until its end. Raises TimeoutError if a step hangs."""
     with Path(f"{logs}.steps").open("w", buffering=1) as log:
-        async for raw in output:
-            line = raw.decode(errors="replace").rstrip()
-            print(line, file=log)
-            report.add_line(line)
-            if line.startswith("@"):
-                print(f"{logs.name}: {line[1:]}", file=sys.stderr)
+        async with asyncio.timeout(STEP_LIMIT_SECONDS) as limit:
+            async for raw in output:
+                line = raw.decode(errors="replace").rstrip()
+                print(line, file=log)
+                report.add_line(line)
+                if line.startswith("@"):
+                    print(f"{logs.name}: {line[1:]}", file=sys.stderr)
+                if line.startswith(("@passed ", "@failed ")):
+                    limit.reschedule(asyncio.get_running_loop().time() + STEP_LIMIT_SECONDS)
 
 
 async def boot(machine: Machine, steps: list[str], logs: Path, report: Report) -> None:
@@ -124,10 +128,10 @@ async def boot(machine: Machine, steps: list[str], logs: Path, report: Report) -
     )
     assert qemu.stdout is not None
     try:
-        await asyncio.wait_for(copy_output(qemu.stdout, logs, report), BOOT_LIMIT_SECONDS)
+        await copy_output(qemu.stdout, logs, report)
         await qemu.wait()
     except TimeoutError:
-        print(f"{logs.name}: stopped after {BOOT_LIMIT_SECONDS} s", file=sys.stderr)
+        print(f"{logs.name}: stopped after {STEP_LIMIT_SECONDS} s in one step", file=sys.stderr)
     finally:
         if qemu.returncode is None:
             qemu.kill()

@@ -17,6 +17,7 @@ use tidepool_proto::{ErrorReason, TreeId};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::disks::loop_device::LoopDevice;
+use crate::disks::server::note_start;
 use crate::disks::supplier::Supplier;
 use crate::error::{Context, HostError, Result};
 use crate::images::builder::{ImageBuilder, LoadedImage};
@@ -103,6 +104,7 @@ pub(crate) struct ImageInUse {
     failed_reads: u64,
     _device: Option<Arc<LoopDevice>>,
     _hook: Option<Arc<ImageHook>>,
+    _start: Option<tempfile::TempPath>,
 }
 
 impl ImageInUse {
@@ -237,6 +239,8 @@ impl LocalImages {
             failed_reads: image.space.count_failed_reads(),
             _device: image.device.clone(),
             _hook: hook,
+            // Without the note, only a slow read before the mount can fail the start.
+            _start: (image.server.as_deref()).and_then(|server| note_start(server).ok()),
         })
     }
 

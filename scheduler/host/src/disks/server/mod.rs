@@ -32,6 +32,7 @@ use self::requests::Server;
 pub(super) use self::requests::{LOST, NO_ROOM, SOCKET};
 use self::sectors::Sectors;
 use self::shared_memory::SharedMemory;
+pub(crate) use self::users::note_start;
 
 /// The only argument of a `tidepool-host` that is a disk server.
 pub const ARGUMENT: &str = "disk-server";

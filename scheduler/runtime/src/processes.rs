@@ -132,6 +132,22 @@ pub(crate) fn find_tracer(status: &str) -> Option<&str> {
     find_field(status, "TracerPid:").filter(|pid| *pid != "0")
 }
 
+/// Tells what a process and the threads that it traces are waiting for, with a line for each.
+pub(crate) fn describe_waits(tracer: i32) -> Vec<String> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = Vec::from_iter(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()));
+    let describe = |tid: i32| {
+        let read = |name: &str| read_lossy(format!("/proc/{tid}/{name}")).unwrap_or_default();
+        let status = read("status");
+        (tid == tracer || find_tracer(&status) == Some(&tracer.to_string())).then(|| {
+            let [name, state] = ["Name:", "State:"].map(|key| find_field(&status, key));
+            let (name, state) = (name.unwrap_or_default(), state.unwrap_or_default());
+            format!("{tid} {name}: {state} in {}", read("wchan"))
+        })
+    };
+    Vec::from_iter(list_threads(&pids).into_iter().filter_map(describe))
+}
+
 /// Lists the threads of these processes, except ended ones.
 pub(crate) fn list_threads(pids: &[i32]) -> Vec<i32> {
     let mut threads = Vec::new();
@@ -344,6 +360,13 @@ fn replace_bytes(text: &[u8], from: &[u8], to: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn waits_of_untraced_processes_are_left_out() {
+        let waits = describe_waits(std::process::id() as i32);
+        assert_eq!(waits.len(), 1, "{waits:?}");
+        assert!(waits[0].starts_with(&format!("{} ", std::process::id())));
+    }
 
     #[test]
     fn only_traced_thread_has_a_tracer() {

@@ -7,7 +7,7 @@ use crate::command::{ERROR_TAIL_BYTES, tail};
 use crate::config::RuntimeConfig;
 use crate::error::{Context, Result, SandboxError};
 use crate::network::netns;
-use crate::processes::read_lossy;
+use crate::processes::{describe_waits, read_lossy};
 use crate::programs;
 use crate::resources::record::Record;
 use crate::shortcuts::Shortcut;
@@ -403,6 +403,7 @@ impl CriuWorker {
                 });
             }
             if since.elapsed() > watch.time_limit {
+                tracing::warn!(waits = ?describe_waits(self.pid()), "CRIU hangs");
                 self.kill();
                 return Err(SandboxError::TimedOut {
                     what: "CRIU".into(),

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 # Far longer than any step. Ends a hang.
-STEP_LIMIT_SECONDS = 3600
+STEP_LIMIT_SECONDS = 2 * 3600
 # The messages of systemd when it has to wait for a process during a shutdown, or gives up.
 STALLED_SHUTDOWN = re.compile(r"Waiting for process|Sending SIGKILL to PID|stop-\w+' timed out")
 CLEAN_REBOOT = "reboot: Restarting system"

@@ -33,9 +33,10 @@ fn start_heap() -> TestHost {
 
 /// Starts `heap.py` in a sandbox named `parent`, on a host with these options.
 fn start_heap_with(options: &[&str]) -> TestHost {
-    // A host that is short of space keeps no staged images.
-    let options = ["--keep-disk=1G"].iter().chain(options);
-    let host = TestHost::with_options(options.map(Into::into));
+    // A host that is short of space keeps no staged images. On a slow machine, a dump of an idle
+    // fork could be under way when a test kills the daemon, and would leave that fork frozen.
+    let own = ["--keep-disk=1G", "--checkpoint-idle-after=0s"];
+    let host = TestHost::with_options(own.iter().chain(options).map(Into::into));
     host.create("parent");
     let program = include_str!("heap.py");
     let start = format!(
@@ -51,7 +52,8 @@ fn start_heap_with(options: &[&str]) -> TestHost {
 /// Runs checks of `heap.py` in one turn.
 #[track_caller]
 fn run_checks(host: &TestHost, sandbox: &str, checks: &str) -> Value {
-    let ask = format!("timeout 30 sh -c 'echo {checks} > /tmp/in; head -n 1 /tmp/out'");
+    // The limit only ends a hang. It is that of `wait_until`, which allows for emulated machines.
+    let ask = format!("timeout 180 sh -c 'echo {checks} > /tmp/in; head -n 1 /tmp/out'");
     let result = host.exec(sandbox, &ask);
     assert_eq!(stdout_of(&result), "ok\n", "{checks}: {result}");
     result

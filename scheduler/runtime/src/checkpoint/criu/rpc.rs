@@ -219,6 +219,9 @@ pub(crate) struct Watch<'a> {
 
 /// CRIU's switch `FI_DONT_USE_PAGEMAP_SCAN`.
 const WITHOUT_PAGEMAP_SCAN: (&str, &str) = ("CRIU_FAULT", "135");
+/// CRIU's switch `FI_NO_BREAKPOINTS`. If a virtual CPU misses a hardware breakpoint, the process runs
+/// on, and CRIU waits for ever. CRIU takes only one switch, so the other one replaces this one.
+const WITHOUT_BREAKPOINTS: (&str, &str) = ("CRIU_FAULT", "130");
 
 /// Starts workers. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -273,6 +276,7 @@ impl Criu {
         command.env(programs::PLUGIN_DIR_VARIABLE, &self.plugin_dir);
         let plugin = self.plugin_dir.join(programs::CRIU_PLUGIN_NAME);
         command.env("LD_PRELOAD", plugin);
+        command.envs([WITHOUT_BREAKPOINTS]);
         if matches!(kind, WorkerKind::Dump(_)) {
             command.env("TAR_OPTIONS", TAR_OPTIONS);
             command.envs(self.reads_pagemap.then_some(WITHOUT_PAGEMAP_SCAN));

@@ -87,7 +87,8 @@ class Plans(unittest.TestCase):
             self.assertFalse(can_pass_without(TABLE.needs["agents"], rest))
 
     def test_guests_kubelets_and_the_interpreter_run_only_in_the_long_form(self):
-        table, names = read_table(), {"interpreter", "kernels", "kubernetes", "kvm", "probes", "shortcuts"}
+        table = read_table()
+        names = {"interpreter", "kernels", "kubernetes", "kvm", "probes", "shortcuts"}
         for form in Form:
             chosen = {subject.name for subject in build_plan(table, table.subjects, form).subjects}
             self.assertEqual(names & chosen, names if form is Form.LONG else set())

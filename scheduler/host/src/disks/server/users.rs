@@ -26,7 +26,7 @@ const START_PREFIX: &str = "start-";
 /// An older note does not count, since its daemon may be dead or may wait in an unmount.
 const START_TIME: Duration = Duration::from_secs(60);
 
-/// Tells the server in `dir` that a container is going to mount its image, until the note is dropped.
+/// Tells the server in `dir` that a container will mount its image, until the note is dropped.
 pub(crate) fn note_start(dir: &Path) -> io::Result<TempPath> {
     let note = tempfile::Builder::new()
         .prefix(START_PREFIX)

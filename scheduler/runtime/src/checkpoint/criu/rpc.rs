@@ -219,8 +219,9 @@ pub(crate) struct Watch<'a> {
 
 /// CRIU's switch `FI_DONT_USE_PAGEMAP_SCAN`.
 const WITHOUT_PAGEMAP_SCAN: (&str, &str) = ("CRIU_FAULT", "135");
-/// CRIU's switch `FI_NO_BREAKPOINTS`. If a virtual CPU misses a hardware breakpoint, the process runs
-/// on, and CRIU waits for ever. CRIU takes only one switch, so the other one replaces this one.
+/// CRIU's switch `FI_NO_BREAKPOINTS`. If a virtual CPU misses a hardware breakpoint, the process
+/// runs on, and CRIU waits for ever. CRIU takes only one switch, so a dump with
+/// `WITHOUT_PAGEMAP_SCAN` still uses breakpoints.
 const WITHOUT_BREAKPOINTS: (&str, &str) = ("CRIU_FAULT", "130");
 
 /// Starts workers. Cheap to clone.

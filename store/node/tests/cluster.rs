@@ -71,7 +71,10 @@ async fn wait_until_settled(nodes: &BTreeMap<u64, Node>, replicas: usize) {
     let mut rounds = 0;
     loop {
         let mut all = Vec::new();
-        for node in nodes.keys() {
+        for (node, running) in nodes {
+            if let Ok(why) = tokio::time::timeout(Duration::ZERO, running.failed()).await {
+                panic!("node {node} has stopped: {why}");
+            }
             let ask = request::Op::Topology(TopologyRequest {});
             match client.call_node(NodeId(*node), ask).await {
                 Ok(response::Op::Topology(t)) => {
@@ -100,7 +103,7 @@ async fn wait_until_settled(nodes: &BTreeMap<u64, Node>, replicas: usize) {
         if rounds > 1 && (0..=SHARDS).all(done) {
             return;
         }
-        assert!(began.elapsed() < TIMEOUT, "not settled: {all:#?}");
+        assert!(began.elapsed() < TIMEOUT, "not settled: {all:?}");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }

@@ -69,9 +69,12 @@ async fn copy_of_a_node_starts_only_if_its_original_is_gone() {
     let original = config(dir.path(), 3, nodes[&3].local_addr());
     nodes.remove(&3).unwrap().shutdown().await;
     let clone = config(image.path(), 3, free_port());
-    let mut copy = std::process::Command::new("cp");
-    copy.arg("-a").args([&original.data_dir, &clone.data_dir]);
-    assert!(copy.status().unwrap().success());
+    let copy_original = || {
+        let mut copy = std::process::Command::new("cp");
+        copy.arg("-a").args([&original.data_dir, &clone.data_dir]);
+        assert!(copy.status().unwrap().success());
+    };
+    copy_original();
     while std::net::UdpSocket::bind(original.listen).is_err() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -83,6 +86,9 @@ async fn copy_of_a_node_starts_only_if_its_original_is_gone() {
         "{refusal}"
     );
     running.shutdown().await;
+    // The original may have acknowledged entries since, and a node that lacks such entries stops.
+    std::fs::remove_dir_all(&clone.data_dir).unwrap();
+    copy_original();
     nodes.insert(3, Node::start(clone).await.unwrap());
     wait_until_settled(&nodes, 3).await;
 

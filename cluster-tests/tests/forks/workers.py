@@ -10,8 +10,10 @@ FORKS = multiprocessing.get_context("fork")
 
 
 def read_value(barrier):
-    assert VALUE.count(b"v") == len(VALUE)
-    barrier.wait(20)
+    count = VALUE.count(b"v")
+    # All workers have the value at once. The test's limit ends a wait for a killed worker.
+    barrier.wait()
+    assert count == len(VALUE)
 
 
 def run_children(count, target, *arguments):
@@ -33,4 +35,4 @@ def nested():
 
 while True:
     way = globals()[Path("/tmp/in").read_text().strip()]
-    Path("/tmp/out").write_text("ok\n" if way() else "a worker failed\n")
+    Path("/tmp/out").write_text("ok\n" if way() else "a worker read wrong bytes or was killed\n")

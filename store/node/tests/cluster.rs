@@ -23,7 +23,7 @@ use tidepool_proto::{ChunkName, Epoch, ErrorKind, NodeId, TurnNo};
 use tidepool_store_client::{Client, ClientConfig};
 use tidepool_store_node::{Node, NodeConfig};
 
-use crate::common::{self, chunk, commit, operator, sandbox_id, session};
+use crate::common::{self, chunk, commit, operator, sandbox_id, session, start_at_address};
 
 /// Shards of an embedded store.
 const SHARDS: u32 = 4;
@@ -60,7 +60,7 @@ async fn join(dir: &Path, n: u64, through: &Node) -> Node {
     let token = operator(through).await.issue_token(HOUR, 1).await.unwrap();
     let cfg = config(dir, n, free_port());
     assert_eq!(Node::join(&cfg, &token).await.unwrap(), NodeId(n));
-    Node::start(cfg).await.unwrap()
+    start_at_address(cfg).await
 }
 
 /// Waits until every group has its preferred leader and exactly its target members, and all of them
@@ -169,7 +169,7 @@ async fn store_survives_growing_node_loss_replacement_and_shrinking() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = BTreeMap::new();
     let first = config(dir.path(), 1, free_port());
-    nodes.insert(1, Node::start(first).await.unwrap());
+    nodes.insert(1, start_at_address(first).await);
     let client = host(&nodes).await;
     let mut one = Worker::new(&client, 1).await;
     one.work(&client, 20).await;
@@ -222,7 +222,7 @@ async fn store_survives_growing_node_loss_replacement_and_shrinking() {
         listen: free_port(),
         ..config(dir.path(), 2, free_port())
     };
-    nodes.insert(2, Node::start(second).await.unwrap());
+    nodes.insert(2, start_at_address(second).await);
     let fifth = join(dir.path(), 5, &nodes[&3]).await;
     nodes.insert(5, fifth);
     let admin = operator(&nodes[&3]).await;

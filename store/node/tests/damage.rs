@@ -12,7 +12,9 @@ use tidepool_store_node::segments::{SegmentOptions, Segments};
 use tidepool_store_node::{Node, NodeConfig, Role};
 use tidepool_store_state_machine::{ShardMap, keys};
 
-use crate::common::{DAY, Process, chunk, client, commit, connect, sandbox_id, session, start};
+use crate::common::{
+    DAY, Process, chunk, client, commit, connect, copy_dir, sandbox_id, session, start,
+};
 
 /// Replaces the first `old` in each file with this extension. Returns the number of changed files.
 fn replace(dir: &Path, extension: &str, old: &[u8], new: &[u8]) -> usize {
@@ -244,19 +246,6 @@ async fn torn_log_opens_and_damaged_log_is_refused() {
         );
         c.put(session(2), bodies.clone()).await.unwrap();
         node.shutdown().await;
-    }
-}
-
-fn copy_dir(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let path = entry.unwrap().path();
-        let to = to.join(path.file_name().unwrap());
-        if path.is_dir() {
-            copy_dir(&path, &to);
-        } else {
-            fs::copy(&path, &to).unwrap();
-        }
     }
 }
 

@@ -16,7 +16,7 @@ use tidepool_store_client::{
 };
 use tidepool_store_node::{Node, Role};
 
-use crate::common::{self, chunk, client, fast, session, start};
+use crate::common::{self, chunk, client, fast, session, start, start_at_address};
 
 async fn expect_refusal(cfg: ClientConfig) -> ClientError {
     match Client::connect(cfg).await {
@@ -355,12 +355,11 @@ async fn client_reconnects_to_restarted_node() {
         tokio::spawn(async move { client.get(&[chunk(1, 100).0]).await })
     };
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let node = tidepool_store_node::Node::start(tidepool_store_node::NodeConfig {
+    let node = start_at_address(tidepool_store_node::NodeConfig {
         listen: addr,
         ..tidepool_store_node::NodeConfig::embedded(dir.path())
     })
-    .await
-    .unwrap();
+    .await;
     assert_eq!(later.await.unwrap().unwrap(), [chunk(1, 100).1]);
     node.shutdown().await;
 }

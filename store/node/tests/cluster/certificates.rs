@@ -8,7 +8,7 @@ use tidepool_store_client::operator::certificates::{list_certificates, revoke_ce
 use tidepool_store_node::{CertificateOrder, Node, Role};
 use tidepool_testing::wait_until_async;
 
-use super::{config, free_port, join};
+use super::{config, free_port, join, start_at_address};
 use crate::common::{DAY, connect, operator, start};
 
 fn by_file(identity: &ClientIdentity) -> RevokeCertificate {
@@ -22,7 +22,7 @@ fn by_file(identity: &ClientIdentity) -> RevokeCertificate {
 async fn revocation_reaches_renewed_certificates_open_connections_and_other_nodes() {
     let dir = tempfile::tempdir().unwrap();
     let cfg = config(dir.path(), 1, free_port());
-    let first = Node::start(cfg.clone()).await.unwrap();
+    let first = start_at_address(cfg.clone()).await;
     let admin = operator(&first).await;
     let issue = |name: &str, domain: &str, renews| {
         let order = CertificateOrder {

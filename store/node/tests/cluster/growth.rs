@@ -11,7 +11,7 @@ use tidepool_proto::{ChunkName, NodeId};
 use tidepool_store_client::Client;
 use tidepool_store_node::Node;
 
-use super::{TIMEOUT, Worker, config, free_port, host, join, wait_until_settled};
+use super::{TIMEOUT, Worker, config, free_port, host, join, start_at_address, wait_until_settled};
 use crate::common::{self, chunk, operator, session};
 
 const STORED_CHUNKS: u64 = 2000;
@@ -109,8 +109,8 @@ async fn check_old_client(client: &Client) {
 #[tokio::test(flavor = "multi_thread")]
 async fn store_grows_from_three_to_eight_nodes_under_load_and_all_hold_a_fair_share() {
     let dir = tempfile::tempdir().unwrap();
-    let first = Node::start(config(dir.path(), 1, free_port())).await;
-    let mut nodes = BTreeMap::from([(1, first.unwrap())]);
+    let first = start_at_address(config(dir.path(), 1, free_port())).await;
+    let mut nodes = BTreeMap::from([(1, first)]);
     for n in 2..=3 {
         nodes.insert(n, join(dir.path(), n, &nodes[&1]).await);
     }
@@ -147,7 +147,7 @@ async fn store_grows_from_three_to_eight_nodes_under_load_and_all_hold_a_fair_sh
     let addr = nodes[&1].local_addr();
     nodes.remove(&1).unwrap().shutdown().await;
     check_chunks(&client, &stored).await;
-    nodes.insert(1, Node::start(config(dir.path(), 1, addr)).await.unwrap());
+    nodes.insert(1, start_at_address(config(dir.path(), 1, addr)).await);
     nodes.remove(&8).unwrap().shutdown().await;
     let fresh = common::client(&nodes[&1]).await;
     check_chunks(&fresh, &stored).await;
@@ -162,7 +162,7 @@ async fn store_grows_from_three_to_eight_nodes_under_load_and_all_hold_a_fair_sh
 async fn split_ends_although_a_chunk_is_lost_and_reports_it_as_missing() {
     let dir = tempfile::tempdir().unwrap();
     let first = config(dir.path(), 1, free_port());
-    let node = Node::start(first.clone()).await.unwrap();
+    let node = start_at_address(first.clone()).await;
     let mut stored: Chunks = (0..100).map(|n| chunk(n, 500)).collect();
     let client = common::client(&node).await;
     client.put(session(1), stored.clone()).await.unwrap();
@@ -179,7 +179,7 @@ async fn split_ends_although_a_chunk_is_lost_and_reports_it_as_missing() {
         }
     }
 
-    let mut nodes = BTreeMap::from([(1, Node::start(first).await.unwrap())]);
+    let mut nodes = BTreeMap::from([(1, start_at_address(first).await)]);
     for n in 2..=5 {
         nodes.insert(n, join(dir.path(), n, &nodes[&1]).await);
     }

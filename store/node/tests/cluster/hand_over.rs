@@ -8,8 +8,8 @@ use crate::scrub::flip_bit;
 #[tokio::test(flavor = "multi_thread")]
 async fn drained_node_hands_over_a_body_that_has_rotted_on_the_node_that_stays() {
     let dir = tempfile::tempdir().unwrap();
-    let first = Node::start(config(dir.path(), 1, free_port())).await;
-    let mut nodes = BTreeMap::from([(1, first.unwrap())]);
+    let first = start_at_address(config(dir.path(), 1, free_port())).await;
+    let mut nodes = BTreeMap::from([(1, first)]);
     let mut worker = Worker::new(&host(&nodes).await, 1).await;
     worker.work(&host(&nodes).await, 5).await;
     for n in 2..=3 {

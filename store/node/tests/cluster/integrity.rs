@@ -34,8 +34,8 @@ async fn commit_tree(client: &Client, turn: u64, tree: TreeId) {
 #[tokio::test(flavor = "multi_thread")]
 async fn chunks_are_found_during_a_split_and_a_silent_shard_breaks_no_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
-    let first = Node::start(config(dir.path(), 1, free_port())).await;
-    let mut nodes = BTreeMap::from([(1, first.unwrap())]);
+    let first = start_at_address(config(dir.path(), 1, free_port())).await;
+    let mut nodes = BTreeMap::from([(1, first)]);
     let (client, admin) = (host(&nodes).await, operator(&nodes[&1]).await);
     let mut chunks: Vec<_> = (0..200).map(|n| chunk(n, 100)).collect();
     let links: Vec<_> = chunks.iter().map(|(name, _)| *name).collect();

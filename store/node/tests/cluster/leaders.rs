@@ -11,8 +11,8 @@ use super::*;
 
 /// Starts three nodes. Also returns the leader of the meta group, and an operator at another node.
 async fn start_three(dir: &Path) -> (BTreeMap<u64, Node>, u64, Client) {
-    let first = Node::start(config(dir, 1, free_port())).await;
-    let mut nodes = BTreeMap::from([(1, first.unwrap())]);
+    let first = start_at_address(config(dir, 1, free_port())).await;
+    let mut nodes = BTreeMap::from([(1, first)]);
     for n in 2..=3 {
         nodes.insert(n, join(dir, n, &nodes[&1]).await);
     }
@@ -78,8 +78,8 @@ async fn use_of_an_image_outlives_its_leader_and_only_a_restart_of_all_nodes_is_
     assert!(wait_for_mark(&admin).await.0 >= before.earliest_ms);
 
     // The restarted node leads again, and has learnt from the others since when all is steady.
-    let restarted = Node::start(config(dir.path(), leader, addr)).await;
-    nodes.insert(leader, restarted.unwrap());
+    let restarted = start_at_address(config(dir.path(), leader, addr)).await;
+    nodes.insert(leader, restarted);
     wait_until_settled(&nodes, 3).await;
     let (_, after) = wait_for_mark(&admin).await;
     assert!(after.latest_ms - after.steady_ms <= before.latest_ms);
@@ -89,7 +89,7 @@ async fn use_of_an_image_outlives_its_leader_and_only_a_restart_of_all_nodes_is_
         node.shutdown().await;
     }
     for (n, addr) in (1..).zip(addrs) {
-        nodes.insert(n, Node::start(config(dir.path(), n, addr)).await.unwrap());
+        nodes.insert(n, start_at_address(config(dir.path(), n, addr)).await);
     }
     let admin = operator(&nodes[&1]).await;
     let (_, last) = wait_for_mark(&admin).await;

@@ -3,12 +3,13 @@
 use tidepool_proto::{HostId, HostRun};
 
 use super::*;
+use crate::common::copy_dir;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_follow_nodes_that_swap_their_addresses() {
     let dir = tempfile::tempdir().unwrap();
-    let first = Node::start(config(dir.path(), 1, free_port())).await;
-    let mut nodes = BTreeMap::from([(1, first.unwrap())]);
+    let first = start_at_address(config(dir.path(), 1, free_port())).await;
+    let mut nodes = BTreeMap::from([(1, first)]);
     for n in [2, 3] {
         nodes.insert(n, join(dir.path(), n, &nodes[&1]).await);
     }
@@ -24,11 +25,7 @@ async fn clients_follow_nodes_that_swap_their_addresses() {
         nodes.remove(&n).unwrap().shutdown().await;
     }
     for (n, addr) in [(2, third), (3, second)] {
-        // The old socket may close late, or another test may have drawn its port.
-        while std::net::UdpSocket::bind(addr).is_err() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        nodes.insert(n, Node::start(config(dir.path(), n, addr)).await.unwrap());
+        nodes.insert(n, start_at_address(config(dir.path(), n, addr)).await);
     }
     wait_until_settled(&nodes, 3).await;
     worker.work(&writer, 10).await;
@@ -39,8 +36,8 @@ async fn clients_follow_nodes_that_swap_their_addresses() {
 #[tokio::test(flavor = "multi_thread")]
 async fn host_learns_of_a_new_node_although_its_leader_stays() {
     let dir = tempfile::tempdir().unwrap();
-    let first = Node::start(config(dir.path(), 1, free_port())).await;
-    let nodes = BTreeMap::from([(1, first.unwrap())]);
+    let first = start_at_address(config(dir.path(), 1, free_port())).await;
+    let nodes = BTreeMap::from([(1, first)]);
     let client = host(&nodes).await;
     let token = operator(&nodes[&1]).await.issue_token(HOUR, 1).await;
     // It never starts, so it leads nothing.
@@ -60,8 +57,8 @@ async fn host_learns_of_a_new_node_although_its_leader_stays() {
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_of_a_node_starts_only_if_its_original_is_gone() {
     let (dir, image) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let first = Node::start(config(dir.path(), 1, free_port())).await;
-    let mut nodes = BTreeMap::from([(1, first.unwrap())]);
+    let first = start_at_address(config(dir.path(), 1, free_port())).await;
+    let mut nodes = BTreeMap::from([(1, first)]);
     for n in [2, 3] {
         nodes.insert(n, join(dir.path(), n, &nodes[&1]).await);
     }
@@ -69,16 +66,8 @@ async fn copy_of_a_node_starts_only_if_its_original_is_gone() {
     let original = config(dir.path(), 3, nodes[&3].local_addr());
     nodes.remove(&3).unwrap().shutdown().await;
     let clone = config(image.path(), 3, free_port());
-    let copy_original = || {
-        let mut copy = std::process::Command::new("cp");
-        copy.arg("-a").args([&original.data_dir, &clone.data_dir]);
-        assert!(copy.status().unwrap().success());
-    };
-    copy_original();
-    while std::net::UdpSocket::bind(original.listen).is_err() {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    let running = Node::start(original.clone()).await.unwrap();
+    copy_dir(&original.data_dir, &clone.data_dir);
+    let running = start_at_address(original.clone()).await;
 
     let refusal = Node::start(clone.clone()).await.unwrap_err().to_string();
     assert!(
@@ -88,8 +77,8 @@ async fn copy_of_a_node_starts_only_if_its_original_is_gone() {
     running.shutdown().await;
     // The original may have acknowledged entries since, and a node that lacks such entries stops.
     std::fs::remove_dir_all(&clone.data_dir).unwrap();
-    copy_original();
-    nodes.insert(3, Node::start(clone).await.unwrap());
+    copy_dir(&original.data_dir, &clone.data_dir);
+    nodes.insert(3, start_at_address(clone).await);
     wait_until_settled(&nodes, 3).await;
 
     // The two have changed places, which only the lists of the others show.

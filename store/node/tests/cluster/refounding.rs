@@ -15,7 +15,7 @@ use tidepool_store_node::segments::{SegmentOptions, Segments};
 use tidepool_store_node::{Node, RefoundOrder, RefoundOutcome, StoreError, refound};
 use tidepool_store_testing::turns::sample_manifest;
 
-use super::{HOUR, config, free_port, host, join, wait_until_settled};
+use super::{HOUR, config, free_port, host, join, start_at_address, wait_until_settled};
 use crate::common::{chunk, client, commit, fast, key, operator, record, sandbox_id, session};
 
 /// The chunk that only one turn of one sandbox needs.
@@ -65,9 +65,7 @@ async fn run(order: &RefoundOrder, confirm: Option<&str>) -> Result<RefoundOutco
 #[tokio::test(flavor = "multi_thread")]
 async fn survivor_reports_its_losses_founds_the_cluster_and_keeps_old_members_out() {
     let dir = tempfile::tempdir().unwrap();
-    let first = Node::start(config(dir.path(), 1, free_port()))
-        .await
-        .unwrap();
+    let first = start_at_address(config(dir.path(), 1, free_port())).await;
     let mut nodes = BTreeMap::new();
     for n in [2, 3] {
         nodes.insert(n, join(dir.path(), n, &first).await);
@@ -129,16 +127,13 @@ async fn survivor_reports_its_losses_founds_the_cluster_and_keeps_old_members_ou
     // The old members come back as a majority of the old cluster, which must stay apart.
     let mut old = BTreeMap::new();
     for n in [1, 2] {
-        old.insert(
-            n,
-            Node::start(configs[n as usize - 1].clone()).await.unwrap(),
-        );
+        old.insert(n, start_at_address(configs[n as usize - 1].clone()).await);
     }
     assert_eq!(
         Node::join(&configs[2], &old_token).await.unwrap(),
         NodeId(3)
     );
-    let founder = Node::start(configs[2].clone()).await.unwrap();
+    let founder = start_at_address(configs[2].clone()).await;
     let refusal = Client::connect(fast(founder.local_addr(), old_identity)).await;
     assert_eq!(refusal.unwrap_err().kind(), ErrorKind::Denied);
     check_kept_state(&founder).await;

@@ -5,8 +5,8 @@ use super::*;
 #[tokio::test(flavor = "multi_thread")]
 async fn space_is_freed_after_a_collection_that_waited_for_an_election_and_found_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let first = Node::start(config(dir.path(), 1, free_port())).await;
-    let mut nodes = BTreeMap::from([(1, first.unwrap())]);
+    let first = start_at_address(config(dir.path(), 1, free_port())).await;
+    let mut nodes = BTreeMap::from([(1, first)]);
     for n in 2..=3 {
         nodes.insert(n, join(dir.path(), n, &nodes[&1]).await);
     }

@@ -1,8 +1,9 @@
 //! Helpers for tests of a real node: data, clients, and a child process that ends with its test.
 #![allow(dead_code, unreachable_pub, reason = "every test file uses a part")]
 
+use std::fs;
 use std::io::{BufRead, BufReader};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -16,6 +17,7 @@ use tidepool_proto::{
 use tidepool_store_client::{Client, ClientConfig, ClientIdentity, Commit};
 use tidepool_store_node::{Node, NodeConfig, Role};
 use tidepool_store_testing::turns::{sample_manifest, sample_record};
+use tidepool_testing::wait_until_async;
 
 pub const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -81,6 +83,27 @@ pub fn commit(sandbox: SandboxId, epoch: Epoch, turn: u64) -> Commit {
 /// Starts an embedded node in this process.
 pub async fn start(dir: &Path) -> Node {
     Node::start(NodeConfig::embedded(dir)).await.unwrap()
+}
+
+/// Starts a node once its address is free. The socket of a node closes a while after its shutdown,
+/// and another test may have drawn the port.
+pub async fn start_at_address(config: NodeConfig) -> Node {
+    let is_free = async || UdpSocket::bind(config.listen).is_ok();
+    wait_until_async("the address of the node is free", is_free).await;
+    Node::start(config).await.unwrap()
+}
+
+pub fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let path = entry.unwrap().path();
+        let to = to.join(path.file_name().unwrap());
+        if path.is_dir() {
+            copy_dir(&path, &to);
+        } else {
+            fs::copy(&path, &to).unwrap();
+        }
+    }
 }
 
 pub async fn client(node: &Node) -> Client {

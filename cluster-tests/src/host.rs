@@ -17,7 +17,7 @@ use crate::api::{Api, calls};
 use crate::cleanup::try_quick_cleanup;
 use crate::kernel::{WITHOUT_SHORTCUT, list_absent_shortcuts};
 use crate::network::spawn_in;
-use crate::output::{CommandOutput, describe_exec, exit_code_of, id_of};
+use crate::output::{CommandOutput, describe_exec, exit_code_of, id_of, verdict_of};
 use crate::prepared::PreparedStates;
 use crate::release::Release;
 use crate::{mount_disk, program, rootfs, run_command, wait_until};
@@ -560,6 +560,14 @@ impl TestHost {
                 .output();
         }
         std::fs::remove_dir_all(dir).expect("the directory can be removed");
+    }
+
+    /// Runs empty commands until a turn is clean, which shows that the sandbox's processes rest.
+    #[track_caller]
+    pub fn wait_until_at_rest(&self, name: &str) {
+        wait_until(&format!("{name} rests"), || {
+            verdict_of(&self.exec(name, "true")) == "clean"
+        });
     }
 
     /// Kills a sandbox and restores its newest checkpoint. Returns the document of the restore.

@@ -127,9 +127,7 @@ fd = libc.inotify_init()
 libc.inotify_add_watch(fd, b\"/root/old/dir\", 0x100)
 os.fork() or (os.read(fd, 4096), os.mkdir(\"/root/seen\"))' >/dev/null 2>&1";
     host.exec("a", watch);
-    wait_until("the watcher rests", || {
-        verdict_of(&host.exec("a", "true")) == "clean"
-    });
+    host.wait_until_at_rest("a");
     assert_eq!(
         verdict_of(&host.exec("a", "mv /root/old /root/new")),
         "full"

@@ -10,7 +10,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 use tidepool_cluster_tests::kernel::check_shortcut;
-use tidepool_cluster_tests::output::{CommandOutput, id_of, stdout_of, verdict_of};
+use tidepool_cluster_tests::output::{CommandOutput, id_of, stdout_of};
 use tidepool_cluster_tests::{TestHost, run_command, wait_until};
 
 use crate::round_trips::count_parts;
@@ -169,9 +169,7 @@ fn fork_finds_its_memory_whatever_it_does_and_so_does_the_next_generation() {
 
 fn check_generations(host: &TestHost) {
     // A dump may catch the process between its answer and its next wait.
-    wait_until("the parent rests", || {
-        verdict_of(&host.exec("parent", "true")) == "clean"
-    });
+    host.wait_until_at_rest("parent");
     let fork = Fork::make(host, "fork");
     assert!(read_resident_kib(fork.heap) < HEAP_KIB / 2);
     let newest = &host.cli(["turn", "list", "parent"]).json();

@@ -39,8 +39,8 @@ fn send_post(host: &TestHost, path: &str, headers: &str, body: &str) -> UnixStre
     stream
 }
 
-fn outlast_limit(since: Instant) {
-    wait_until("the fault has lasted", || since.elapsed() > GAP);
+fn outlast(span: Duration, since: Instant) {
+    wait_until("the span is over", || since.elapsed() > span);
 }
 
 fn read_lost_ms(host: &TestHost, sandbox: &str) -> u64 {
@@ -94,7 +94,7 @@ fn failover_that_waits_for_room_masks_only_sandboxes_with_work_or_a_client() {
     let read = std::thread::scope(|scope| {
         let api = host.api();
         let read = scope.spawn(move || api.ask(calls::list_jobs("read")));
-        outlast_limit(Instant::now());
+        outlast(GAP, Instant::now());
         abandoned.kill().unwrap();
         abandoned.wait().unwrap();
         run(host, "host drain host-1 --undo");
@@ -143,7 +143,7 @@ fn long_restart_of_a_daemon_masks_the_sandbox_whose_client_has_waited() {
     host.kill();
     CommandOutput::wait_for(client);
     host.touch_inside(&id, "go");
-    outlast_limit(Instant::now());
+    outlast(GAP, Instant::now());
     host.start();
     assert_eq!(
         list_incidents(&host.cli(argv).json()["turn"]),
@@ -161,7 +161,7 @@ fn second_failover_of_the_same_work_counts_the_first_one_too() {
     (fleet.host(0)).exec("a", "while sleep 1; do :; done >/dev/null 2>&1 &");
     let (since, mut holder) = (Instant::now(), 2);
     for is_second in [false, true] {
-        outlast_limit(since);
+        outlast(GAP, since);
         fleet.kill_machine(holder);
         let (asked, lost) = (fleet.host((holder + 1) % 3), holder);
         wait_until("it runs elsewhere", || {
@@ -204,7 +204,7 @@ fn second_failover_without_a_turn_between_masks_the_sandbox_whose_client_waits()
     let since = Instant::now();
     fleet.host_mut(2).start();
     fleet.wait_for_replicas(3);
-    outlast_limit(since);
+    outlast(GAP, since);
     for name in ["saved", "clean", "renewed", "idle", "fork"] {
         wait_for_arrival(fleet.host(0), name, "host-1");
     }
@@ -233,7 +233,7 @@ fn hang_of_a_daemon_masks_the_request_that_has_waited_through_it() {
     signal("-STOP");
     let awaited = send_exec(&host, "awaited", "", "true");
     let counted = send_exec(&host, "counted", COUNTS_WAITS, "true");
-    outlast_limit(Instant::now());
+    outlast(GAP, Instant::now());
     signal("-CONT");
     let response = std::io::read_to_string(awaited).unwrap();
     assert!(response.contains("time_lost"), "{response}");
@@ -306,13 +306,11 @@ fn wait_for_the_store_counts_during_a_checkpoint_a_merge_and_a_transaction() {
         ("transaction/commit", ""),
     ] {
         // This also pays the debt back, and lets the host renew its lease.
-        let since = Instant::now();
-        wait_until("the store has worked", || since.elapsed() > PAUSE);
+        outlast(PAUSE, Instant::now());
         let before = read_lost_ms(host, "a");
         stop_daemon(store);
         let stream = send_post(host, &format!("{id}/{route}"), "", body);
-        let since = Instant::now();
-        wait_until("the fault has lasted", || since.elapsed() > PAUSE);
+        outlast(PAUSE, Instant::now());
         send_signal("-CONT", store.daemon_pid());
         let response = std::io::read_to_string(stream).unwrap();
         assert!(response.contains(r#"{"type":"done""#), "{response}");
@@ -335,8 +333,7 @@ fn wait_for_the_store_counts_before_a_request_reaches_its_sandbox_also_if_its_cl
         // The host asks the store for the key before all else.
         let header = format!("Idempotency-Key: {key}\r\n");
         let stream = send_post(host, &format!("{id}/checkpoints"), &header, "");
-        let since = Instant::now();
-        wait_until("the fault has lasted", || since.elapsed() > PAUSE);
+        outlast(PAUSE, Instant::now());
         let stream = (!leaves).then_some(stream);
         send_signal("-CONT", store.daemon_pid());
         stream.map(std::io::read_to_string).transpose().unwrap();
@@ -356,7 +353,7 @@ fn wait_at_an_entry_host_without_a_lease_masks_before_the_command_ends() {
     wait_until("it runs", || host.upper_dir(&id).join("began").exists());
     fleet.separate(2, 0);
     fleet.separate(2, 1);
-    outlast_limit(Instant::now());
+    outlast(GAP, Instant::now());
     fleet.heal();
     wait_until("it is masked", || {
         let shown = fleet.host(0).cli(["sandbox", "show", "a"]);
@@ -386,8 +383,7 @@ fn silent_entry_host_counts_no_wait_that_the_client_has_counted_before_it_left()
             fleet.separate(2, 1);
         }
         // The time for which the command has run pays for a part of a hang.
-        let since = Instant::now();
-        wait_until("the fault has lasted", || since.elapsed() > 2 * GAP);
+        outlast(2 * GAP, Instant::now());
         drop(clients);
         signal("-CONT");
         fleet.heal();

@@ -20,6 +20,7 @@ const GAP: Duration = Duration::from_secs(12);
 /// A pause of the store that no lease ends in.
 const PAUSE: Duration = Duration::from_millis(1500);
 const LIMIT: &str = "--mask-lost-time=10s";
+const LIMIT_MS: u64 = 10_000;
 const COUNTS_WAITS: &str = "Tidepool-Counts-Waits: true\r\n";
 
 fn send_exec(host: &TestHost, sandbox: &str, headers: &str, script: &str) -> UnixStream {
@@ -208,9 +209,11 @@ fn second_failover_without_a_turn_between_masks_the_sandbox_whose_client_waits()
     for name in ["saved", "clean", "renewed", "idle", "fork"] {
         wait_for_arrival(fleet.host(0), name, "host-1");
     }
+    let killed = Instant::now();
     fleet.kill_machine(1);
     let host = fleet.host(0);
-    let clients = ["saved", "clean", "renewed", "fork"].map(|name| {
+    let names = ["saved", "clean", "renewed", "fork"];
+    let clients = names.map(|name| {
         let mut command = host.command(["exec", name, "--", "true"]);
         command.stdout(Stdio::piped()).spawn().unwrap()
     });
@@ -218,7 +221,15 @@ fn second_failover_without_a_turn_between_masks_the_sandbox_whose_client_waits()
         let result = CommandOutput::wait_for(client).json();
         list_incidents(&result["turn"]).contains(&"time_lost!".into())
     });
-    assert_eq!(masks, [true, true, false, false]);
+    assert_eq!(masks[..2], [true, true]);
+    // On a loaded machine, the second failover alone can exceed the limit, and then rightly masks.
+    // A count from the first failover would include the whole gap.
+    let most_ms = (killed.elapsed() + GAP / 2).as_millis() as u64;
+    for (name, is_masked) in names.into_iter().zip(masks).skip(2) {
+        let lost_ms = read_lost_ms(host, name);
+        assert!(lost_ms < most_ms, "{name}: {lost_ms} of {most_ms}");
+        assert!(!is_masked || lost_ms >= LIMIT_MS, "{name}: {lost_ms}");
+    }
     wait_for_arrival(host, "idle", "host-2");
     assert_eq!(read_mask(host, "idle"), [""; 0]);
 }

@@ -3,7 +3,7 @@
 //!
 //! Nothing here does IO or reads a clock. The modules from bottom to top:
 //!
-//! - [`ids`], [`addresses`], [`error`], [`features`], [`needs`], [`size`] and [`teams`];
+//! - [`ids`], [`addresses`], [`error`], [`features`], [`needs`], [`release`], [`size`] and [`teams`];
 //! - [`codec`], the byte codec of stored formats;
 //! - the stored formats: [`body`], [`recipe`], [`tree`], [`turn`], [`manifest`], [`sealed`], each
 //!   with a version byte, bounds checked before any allocation, and golden files in
@@ -52,6 +52,7 @@ mod messages;
 pub mod needs;
 pub mod placement;
 pub mod recipe;
+pub mod release;
 pub mod reservations;
 pub mod sealed;
 pub mod size;

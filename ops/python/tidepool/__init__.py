@@ -49,7 +49,7 @@ from .sandbox import AsyncSandbox
 from .sync import Client, Command, Egress, Files, Sandbox, Volume
 from .volumes import AsyncVolume, VolumeEntry, VolumeInfo
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 __all__ = [
     "AsyncClient",

@@ -1,12 +1,10 @@
 //! The options `--env` and `--env-file` of `sandbox create`, `exec` and `run`.
 
-use std::fs::File;
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+
+use tidepool_basics::text_file::read_text_file;
 
 use crate::failure::Failure;
-
-const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Reads the files, and puts the variables of `--env` last, so that they win.
 pub(crate) fn collect_variables(
@@ -15,7 +13,8 @@ pub(crate) fn collect_variables(
 ) -> Result<Vec<String>, Failure> {
     let mut all = Vec::new();
     for path in files {
-        let parsed = read_text(path).and_then(|text| parse_lines(&text, read_own_variable));
+        let text = read_text_file(path).map_err(|e| e.to_string());
+        let parsed = text.and_then(|text| parse_lines(&text, read_own_variable));
         let fail = |why| Failure::usage(format!("--env-file {}: {why}", path.display()));
         all.extend(parsed.map_err(fail)?);
     }
@@ -34,15 +33,6 @@ pub(crate) fn read_own_variable(name: &str) -> Option<String> {
     Some(format!("{name}={value}"))
 }
 
-fn read_text(path: &Path) -> Result<String, String> {
-    let mut text = String::new();
-    let read = File::open(path).and_then(|f| f.take(MAX_FILE_BYTES + 1).read_to_string(&mut text));
-    if read.map_err(|e| e.to_string())? as u64 > MAX_FILE_BYTES {
-        return Err("the file has more than 1 MiB".into());
-    }
-    Ok(text)
-}
-
 /// Follows the rules of `docker run`: a value is the rest of its line, with its quotes and dollars.
 /// An error names no text of the file, which may hold secrets.
 fn parse_lines(
@@ -50,13 +40,13 @@ fn parse_lines(
     look_up: impl Fn(&str) -> Option<String>,
 ) -> Result<Vec<String>, String> {
     let mut variables = Vec::new();
-    for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
+    for (index, line) in text.lines().enumerate() {
         let line = line.trim_start();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
         let name = line.split('=').next().unwrap_or(line);
-        if name.is_empty() || name.contains(char::is_whitespace) || line.contains('\0') {
+        if name.is_empty() || name.contains(char::is_whitespace) {
             let number = index + 1;
             return Err(format!("line {number} is neither KEY=VALUE nor KEY"));
         }

@@ -14,8 +14,7 @@ use crate::patterns::{Rules, Verdict};
 /// Returns the files that it packs empty, as BuildKit does: an exception lists them, and a later
 /// rule for one of their directories withholds their contents.
 pub fn pack_context(root: &Path, ignore: &str, out: impl Write) -> io::Result<Vec<PathBuf>> {
-    let lines = ignore.trim_start_matches('\u{feff}').lines();
-    let rules = Rules::new(lines.filter(|line| !line.starts_with('#')));
+    let rules = Rules::new(ignore.lines().filter(|line| !line.starts_with('#')));
     let rules = rules.map_err(|e| io::Error::other(format!(".dockerignore: {e}")))?;
     let mut packer = Packer {
         root,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use docker_credential::{CredentialRetrievalError, DockerCredential, get_credential_from_reader};
 use serde_json::Value;
-use tidepool_outbound::decode_text;
+use tidepool_basics::text_file::decode_text;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::RegistryCredentials;
 use tokio::sync::oneshot;

@@ -3,7 +3,7 @@
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use serde::{Deserialize, Serialize};
-use tidepool_outbound::decode_text;
+use tidepool_basics::text_file::decode_text;
 use tidepool_proto::sealed::KeyId;
 use tidepool_proto::{DomainId, DomainKey, ErrorKind};
 use unicode_normalization::UnicodeNormalization;

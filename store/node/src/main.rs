@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::{Parser, Subcommand, ValueEnum};
 use tidepool_basics::tasks;
+use tidepool_basics::text_file::read_text_file;
 use tidepool_proto::DomainId;
 use tidepool_startup::address::{Address, find_own_address, parse_listen_address};
 use tidepool_startup::lifetime::parse_lifetime;
@@ -289,7 +290,7 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
                 "--listen needs a fixed port: other nodes must reach this one after a restart"
             );
             let token = match token.strip_prefix('@') {
-                Some(path) => std::fs::read_to_string(path)
+                Some(path) => read_text_file(path.as_ref())
                     .with_context(|| format!("cannot read the token file {path}"))?,
                 None => token,
             };

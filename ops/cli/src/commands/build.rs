@@ -1,13 +1,13 @@
 //! `tidepool image build` and `image prune`. The daemon builds; this sends the files and shows the
 //! steps.
 
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use futures::{StreamExt, TryStreamExt};
-use tidepool_basics::tasks;
+use tidepool_basics::{tasks, text_file};
 use tidepool_host_client::calls;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::{BuildEvent, BuildImage, ImageInfo, PruneBuilds};
@@ -145,22 +145,11 @@ fn locate_dockerfile(context: &Path) -> PathBuf {
     }
 }
 
-/// Reads UTF-8, or UTF-16 with a byte order mark, which Windows PowerShell writes.
-/// Comments may have any encoding. The daemon warns of replaced bytes in an instruction.
 fn read_text(path: &Path) -> io::Result<String> {
-    let mut bytes = Vec::new();
     if path == Path::new("-") {
-        io::stdin().read_to_end(&mut bytes)?;
-    } else {
-        bytes = std::fs::read(path)?;
+        return text_file::read_text(io::stdin(), u64::MAX);
     }
-    let text = match bytes[..] {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => tidepool_outbound::decode_text(&bytes),
-        _ => Some(String::from_utf8_lossy(&bytes).into_owned()),
-    };
-    let refusal = "it has NUL bytes, or is damaged UTF-16; save it as UTF-8";
-    let text = text.filter(|text| !text.contains('\0'));
-    text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, refusal))
+    text_file::read_text(std::fs::File::open(path)?, u64::MAX)
 }
 
 pub(super) fn describe_unreadable(path: &Path, e: &io::Error) -> Failure {

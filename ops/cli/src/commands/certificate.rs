@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use tidepool_basics::text_file::read_text_file;
 use tidepool_host_client::calls;
 use tidepool_proto::api::certificates::{CertificateInfo, RevokeCertificate};
 use tidepool_store_client::operator::certificates;
@@ -78,7 +79,7 @@ fn read_certificate(path: &Path) -> Result<String, Failure> {
         true => path.join("client.pem"),
         false => path.to_owned(),
     };
-    let text = std::fs::read_to_string(&path);
+    let text = read_text_file(&path);
     let text = text.map_err(|e| Failure::usage(format!("cannot read {}: {e}", path.display())))?;
     let content = text
         .split_once(BEGIN)

@@ -1,8 +1,7 @@
 //! `tidepool image pull`, and the pulls of new sandboxes that need this user's accounts.
 
-use std::io::Read as _;
-
 use clap::Args;
+use tidepool_basics::text_file::read_text;
 use tidepool_host_client::calls;
 use tidepool_image_registry::{ImageReference, find_credentials, locate_own_logins};
 use tidepool_proto::ErrorKind;
@@ -69,10 +68,8 @@ pub(crate) async fn pull_image(args: PullArgs, client: &Client, ui: Ui) -> Resul
 }
 
 fn read_password() -> Result<String, Failure> {
-    let mut text = String::new();
-    let mut stdin = std::io::stdin().take(MAX_PASSWORD_BYTES);
-    let read = stdin.read_to_string(&mut text);
-    read.map_err(|e| Failure::usage(format!("cannot read the password from stdin: {e}")))?;
+    let text = read_text(std::io::stdin(), MAX_PASSWORD_BYTES)
+        .map_err(|e| Failure::usage(format!("cannot read the password from stdin: {e}")))?;
     match text.trim_end_matches(['\r', '\n']) {
         "" => Err(Failure::usage("stdin has no password")),
         password => Ok(password.to_owned()),

@@ -3,6 +3,7 @@
 use std::io::IsTerminal;
 
 use clap::Subcommand;
+use tidepool_basics::text_file::read_text;
 use tidepool_host_client::calls;
 use tidepool_proto::api::egress::{SecretInfo, SetSecret};
 use tokio::io::AsyncReadExt;
@@ -75,31 +76,16 @@ async fn read_value(ui: Ui) -> Result<String, Failure> {
         .read_to_end(&mut bytes)
         .await;
     read.map_err(|e| Failure::usage(format!("cannot read the value from stdin: {e}")))?;
-    let text = decode_text(&bytes).ok_or_else(|| {
+    let text = read_text(&bytes[..], MAX_READ_BYTES).map_err(|_| {
         Failure::usage("the value is neither UTF-8, nor UTF-16 with a byte order mark")
             .hint("a secret goes into HTTP headers; encode other bytes as the server expects them")
     })?;
-    let line = text
-        .trim_start_matches('\u{feff}')
-        .trim_end_matches(['\r', '\n']);
+    let line = text.trim_end_matches(['\r', '\n']);
     let value = line.trim_ascii();
     if value != line {
         ui.warn("removed the white space at the ends of the value, which no HTTP header keeps");
     }
     Ok(value.to_owned())
-}
-
-/// Windows PowerShell writes files in UTF-16.
-fn decode_text(bytes: &[u8]) -> Option<String> {
-    let read_unit = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return String::from_utf8(bytes.to_vec()).ok(),
-    };
-    let units = bytes
-        .chunks(2)
-        .map(|pair| pair.try_into().ok().map(read_unit));
-    String::from_utf16(&units.collect::<Option<Vec<_>>>()?).ok()
 }
 
 fn build_table(secrets: &[SecretInfo]) -> String {

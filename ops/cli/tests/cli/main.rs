@@ -12,6 +12,7 @@ mod next_steps;
 mod output;
 mod server;
 mod terminal;
+mod text_files;
 
 use std::ffi::OsStr;
 use std::os::unix::process::CommandExt;

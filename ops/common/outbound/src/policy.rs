@@ -14,7 +14,6 @@ use tidepool_proto::addresses::Reach;
 
 use crate::address_guard::{AddressGuard, confine};
 use crate::proxies::Proxies;
-use crate::text_file::decode_text;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
@@ -69,9 +68,9 @@ impl Outbound {
             };
             let bytes = std::fs::read(path).map_err(unreadable)?;
             // The comments between certificates may have any encoding.
-            let pem = decode_text(&bytes).map_or(bytes, String::into_bytes);
+            let (pem, ..) = encoding_rs::UTF_8.decode(&bytes);
             let known = roots.len();
-            for root in CertificateDer::pem_slice_iter(&pem) {
+            for root in CertificateDer::pem_slice_iter(pem.as_bytes()) {
                 let root = root.map_err(|e| invalid(e.to_string()))?;
                 roots.add(root).map_err(|e| invalid(e.to_string()))?;
             }

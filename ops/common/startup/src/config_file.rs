@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, Parser};
+use tidepool_basics::text_file::read_text_file;
 use toml::{Table, Value};
 
 /// The id and the long name of the option that names the file.
@@ -93,7 +94,7 @@ fn read_settings(
     command: &Command,
     given: &ArgMatches,
 ) -> Result<Vec<Setting>, String> {
-    let text = std::fs::read_to_string(file).map_err(|e| format!("cannot read it: {e}"))?;
+    let text = read_text_file(file).map_err(|e| format!("cannot read it: {e}"))?;
     let table: Table = text.parse().map_err(|e| describe_syntax(&text, &e))?;
     let mut settings = Vec::new();
     for (key, value) in table {

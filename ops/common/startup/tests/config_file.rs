@@ -28,7 +28,7 @@ struct Options {
 }
 
 /// Parses flags beside a file with this text. An error has `FILE` in place of the file's path.
-fn parse(text: &str, flags: &[&str]) -> Result<Options, String> {
+fn parse(text: impl AsRef<[u8]>, flags: &[&str]) -> Result<Options, String> {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, text).unwrap();
     let path = file.path().to_str().unwrap();
@@ -47,6 +47,15 @@ fn file_overrides_defaults() {
     let options = parse("max-count = 2\nignore = ['-a', 'b c']", &[]).unwrap();
     assert_eq!(options.max_count, 2);
     assert_eq!(options.ignore, ["-a", "b c"]);
+}
+
+#[test]
+fn file_in_utf_16_is_read_and_a_damaged_one_is_refused_by_name() {
+    let units = "\u{feff}ignore = ['é']\r\n".encode_utf16();
+    let wide = Vec::from_iter(units.flat_map(u16::to_le_bytes));
+    assert_eq!(parse(&wide, &[]).unwrap().ignore, ["é"]);
+    let error = parse(&wide[2..], &[]).unwrap_err();
+    assert!(error.contains("FILE: cannot read it: it is not text"));
 }
 
 #[test]

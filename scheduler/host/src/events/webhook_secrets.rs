@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use reqwest::Url;
 use ring::hmac;
-use tidepool_outbound::read_text_file;
+use tidepool_basics::text_file::read_text_file;
 
 use crate::error::{Context, HostError, Result};
 

@@ -7,7 +7,7 @@ use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 use parking_lot::Mutex;
 use tidepool_basics::tasks;
-use tidepool_outbound::read_text_file;
+use tidepool_basics::text_file::read_text_file;
 use tidepool_proto::ErrorKind;
 
 use crate::error::{BackupError, Result};

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::json;
-use tidepool_outbound::decode_text;
+use tidepool_basics::text_file::decode_text;
 use tidepool_proto::{DomainId, DomainKey, ErrorKind};
 use tidepool_store_backup::BackupError;
 use tidepool_store_backup::key_file::{IMPORTED_FILE, NamedKey};
@@ -106,6 +106,7 @@ async fn read_passphrase(args: &KeyArgs) -> Result<String, Failure> {
     let Some(path) = &args.passphrase_file else {
         return ask_secret("passphrase: ").await;
     };
+    // A key may be sealed under a passphrase with NULs, which `read_text` would refuse.
     let text = decode_text(&read_small_file(path)?).ok_or_else(|| {
         Failure::usage(format!("{} is not text in UTF-8 or UTF-16", path.display()))
     })?;

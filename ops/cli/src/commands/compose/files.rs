@@ -1,9 +1,10 @@
 //! Sends the daemon the files of a project that it asks for, and the variables that they name.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 
+use tidepool_basics::text_file;
 use tidepool_host_client::calls;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::compose::*;
@@ -97,11 +98,10 @@ fn make_absolute(paths: &[PathBuf]) -> Result<Vec<String>, Failure> {
 /// Returns nothing if no file is there. A `.env` may well be a directory.
 fn read_text(path: &Path) -> io::Result<Option<String>> {
     use io::ErrorKind::{IsADirectory, NotADirectory, NotFound};
-    let mut text = String::new();
-    let limit = MAX_COMPOSE_BYTES as u64 + 1;
-    match std::fs::File::open(path).and_then(|file| file.take(limit).read_to_string(&mut text)) {
+    let limit = MAX_COMPOSE_BYTES as u64;
+    match std::fs::File::open(path).and_then(|file| text_file::read_text(file, limit)) {
         Err(e) if matches!(e.kind(), IsADirectory | NotADirectory | NotFound) => Ok(None),
-        read => read.map(|_| Some(text)),
+        read => read.map(Some),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use tidepool_basics::text_file::read_text;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::retention::{Reason, RetentionPlan, Scope};
 
@@ -89,9 +90,10 @@ fn format_reason(reason: &Reason) -> String {
 }
 
 pub(super) fn read_plan(path: &Path) -> Result<RetentionPlan, Failure> {
-    let bytes = std::fs::read(path)
+    let text = std::fs::File::open(path)
+        .and_then(|file| read_text(file, u64::MAX))
         .map_err(|e| Failure::usage(format!("cannot read the plan {}: {e}", path.display())))?;
-    serde_json::from_slice(&bytes)
+    serde_json::from_str(&text)
         .map_err(|e| Failure::usage(format!("{} is not a retention plan: {e}", path.display())))
 }
 

@@ -7,6 +7,8 @@ use anstyle_parse::{Parser, Perform};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::Offset;
 use tidepool_host_client::calls;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::logs::{LogEntry, LogPage, LogQuery};
@@ -81,13 +83,16 @@ fn parse_since(text: &str) -> Result<u64, String> {
     Ok(since_epoch.unwrap_or_default().as_millis() as u64)
 }
 
-/// A date stands for its beginning in UTC.
+/// A date stands for its beginning. A time without an offset is in UTC.
 fn parse_point_of_time(text: &str) -> Option<SystemTime> {
     if let Ok(seconds) = text.parse() {
         return SystemTime::UNIX_EPOCH.checked_add(Duration::try_from_secs_f64(seconds).ok()?);
     }
-    let parse = |text: &str| humantime::parse_rfc3339_weak(text).ok();
-    parse(text).or_else(|| parse(&format!("{text}T00:00:00Z")))
+    let pieces = Pieces::parse(text).ok();
+    let pieces = pieces.filter(|pieces| pieces.time_zone_annotation().is_none())?;
+    let time = pieces.date().to_datetime(pieces.time().unwrap_or_default());
+    let offset = pieces.to_numeric_offset().unwrap_or(Offset::UTC);
+    offset.to_timestamp(time).ok()?.try_into().ok()
 }
 
 pub(crate) async fn run(args: LogsArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
@@ -279,5 +284,13 @@ mod tests {
         for text in ["86400", "86400.0", "1970-01-02", "1970-01-02T00:00:00Z"] {
             assert_eq!(parse_since(text), Ok(86_400_000), "{text}");
         }
+    }
+
+    #[test]
+    fn since_follows_an_offset_and_refuses_the_name_of_a_zone() {
+        for text in ["1970-01-02T01:00:00+01:00", "1970-01-02 00:00:00"] {
+            assert_eq!(parse_since(text), Ok(86_400_000), "{text}");
+        }
+        assert!(parse_since("1970-01-02T00:00[Europe/Paris]").is_err());
     }
 }

@@ -11,8 +11,10 @@ pub(crate) fn take_schedule(flags: &mut Flags) -> Result<HealthCheck> {
         let Some(text) = flags.take(name)? else {
             return Ok(None);
         };
-        let faulty = |_| DockerfileError::invalid(format!("--{name}={text:.40} is no duration"));
-        let time = humantime::parse_duration(&text).map_err(faulty)?;
+        let faulty = || DockerfileError::invalid(format!("--{name}={text:.40} is no duration"));
+        // Docker refuses `1M`, which the library reads as a month.
+        let time = humantime::parse_duration(&text).ok();
+        let time = time.filter(|_| !text.contains('M')).ok_or_else(faulty)?;
         Ok(u64::try_from(time.as_millis()).ok().filter(|ms| *ms > 0))
     };
     let mut check = HealthCheck {

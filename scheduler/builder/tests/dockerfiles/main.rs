@@ -59,6 +59,7 @@ fn plan_names_the_line_and_the_part_that_it_refuses() {
         ("ADD --parents a b", "no option \"parents\""),
         ("COPY --from=3 a b", "no stage 3"),
         ("COPY a", "a source and a destination"),
+        ("HEALTHCHECK --interval=1M CMD a", "1M is no duration"),
         ("CMD [1]", "only strings"),
         ("ENV A", "NAME=VALUE"),
         ("FROM $NONE", "is empty"),

@@ -33,13 +33,6 @@ impl Release {
         command
     }
 
-    /// Reads the second number of its version. It is 1 for all releases before 0.4.
-    pub fn read_minor_version(&self) -> u32 {
-        let printed = crate::run_command(find_program(Some(self), "tidepool"), &["--version"]);
-        let minor = printed.split('.').nth(1).and_then(|n| n.parse().ok());
-        minor.unwrap_or_else(|| panic!("no version in {printed:?}"))
-    }
-
     /// Returns the directory with its Python package, if it has one.
     pub fn find_python_client(&self) -> Option<PathBuf> {
         Some(self.dir.join("python")).filter(|dir| dir.join("tidepool").exists())

@@ -28,7 +28,7 @@ use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::signals::stop_on_signals;
 
 use crate::plan::generate::draw_script;
-use crate::plan::script::{Script, Step, Version, name_variant};
+use crate::plan::script::{Script, Step, name_variant};
 use crate::plan::shrink::shrink;
 use crate::rig::client::STOP;
 use crate::rig::image::Images;
@@ -59,7 +59,7 @@ struct Arguments {
     /// Seeds that run at the same time.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
-    /// Test the programs of this released commit.
+    /// Test the programs of the last release, which has this commit.
     #[arg(long, value_name = "COMMIT")]
     release: Option<String>,
     /// Time for shortening the script of each failure.
@@ -95,18 +95,17 @@ fn parse_seeds(text: &str) -> Result<Range<u64>> {
 }
 
 impl Arguments {
-    fn draw(&self, seed: u64, version: Version) -> Script {
-        draw_script(seed, self.steps, self.fault_weight, version)
+    fn draw(&self, seed: u64) -> Script {
+        draw_script(seed, self.steps, self.fault_weight)
     }
 }
 
 fn main() -> Result<ExitCode> {
     let arguments = Arguments::parse();
     let release = arguments.release.as_deref().map(Release::find);
-    let version = Version::from_minor(release.as_ref().map(Release::read_minor_version));
     if arguments.dry_run {
         for seed in arguments.seeds.clone() {
-            let script = arguments.draw(seed, version);
+            let script = arguments.draw(seed);
             writeln!(std::io::stdout(), "{script}")?;
         }
         return Ok(ExitCode::SUCCESS);
@@ -118,7 +117,6 @@ fn main() -> Result<ExitCode> {
     stop_on_signals(&STOP)?;
     let runner = Runner {
         release,
-        version,
         images: Arc::new(Images::build()?),
         is_verbose: arguments.verbose,
     };
@@ -154,9 +152,7 @@ fn run_seeds(arguments: &Arguments, runner: &Runner) -> Result<Report> {
     let report = Mutex::new(Report::default());
     let work = || {
         while let Some(seed) = take_seed() {
-            let script = given
-                .clone()
-                .unwrap_or_else(|| arguments.draw(seed, runner.version));
+            let script = given.clone().unwrap_or_else(|| arguments.draw(seed));
             run_seed(runner, seed, script, arguments.shrink, &report);
         }
     };

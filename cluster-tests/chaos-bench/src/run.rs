@@ -11,7 +11,7 @@ use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::release::Release;
 use tidepool_proto::api::health::HealthState;
 
-use crate::plan::script::{Operation, Script, Version, name_variant};
+use crate::plan::script::{Operation, Script, name_variant};
 use crate::rig::client::STOP;
 use crate::rig::image::Images;
 use crate::rig::mounts::with_own_mounts;
@@ -21,7 +21,6 @@ use crate::world::World;
 
 pub(crate) struct Runner {
     pub(crate) release: Option<Release>,
-    pub(crate) version: Version,
     pub(crate) images: Arc<Images>,
     pub(crate) is_verbose: bool,
 }
@@ -79,7 +78,7 @@ impl Runner {
         // The harness panics if a daemon does not start.
         let ended = catch_unwind(AssertUnwindSafe(|| {
             let (release, images) = (self.release.as_ref(), self.images.clone());
-            let new = World::start(&script.setup, release, self.version, images);
+            let new = World::start(&script.setup, release, images);
             self.take_steps(world.insert(new), script, &mut outcome)
         }));
         let ended = ended.unwrap_or_else(|_| Err(Kind::Crash.with("see the panic above")));

@@ -17,7 +17,7 @@ use tidepool_proto::api::events::EventRange;
 use tidepool_proto::api::{SandboxInfo, SandboxState};
 
 use crate::plan::model::Sandbox;
-use crate::plan::script::{Fault, Setup, Version};
+use crate::plan::script::{Fault, Setup};
 use crate::rig::client::{Client, Entrance, Failure};
 use crate::rig::faults::Injection;
 use crate::rig::image::Images;
@@ -32,7 +32,6 @@ const EVENT_TIME: Duration = Duration::from_secs(5);
 
 pub(crate) struct World {
     pub(crate) setup: Setup,
-    pub(crate) version: Version,
     pub(crate) client: Client,
     pub(crate) machines: Arc<Mutex<Machines>>,
     pub(crate) ticks: Ticks,
@@ -64,20 +63,14 @@ pub(crate) struct World {
 
 impl World {
     /// Starts the store and the first host.
-    pub(crate) fn start(
-        setup: &Setup,
-        release: Option<&Release>,
-        version: Version,
-        images: Arc<Images>,
-    ) -> Self {
+    pub(crate) fn start(setup: &Setup, release: Option<&Release>, images: Arc<Images>) -> Self {
         let dir = TempDir::with_prefix_in("tp-chaos-", "/var/tmp").expect("a directory");
-        let machines = Machines::start(setup, release, version);
+        let machines = Machines::start(setup, release);
         let netns = machines.network().open(CLIENT).expect("a namespace");
         let listener = run_in(&netns, || TcpListener::bind((ip(CLIENT), REGISTRY_PORT)));
         let issue = || machines.issue_certificate("operator", &dir.path().join("operator"));
         let mut world = Self {
             setup: setup.clone(),
-            version,
             payments: Payments::start(&netns),
             registry: Registry::start_on(listener.expect("a free port")),
             client: Client {
@@ -185,10 +178,10 @@ impl World {
     }
 
     /// Returns whether any sandbox may go back to its last checkpoint at present. A machine's
-    /// shutdown is a planned stop, which release 0.3 did not promise to be without loss.
+    /// shutdown is a planned stop.
     pub(crate) fn may_lose_work(&self) -> bool {
         let is_unplanned = self.open_fault.is_some_and(|fault| fault != Fault::Reboot);
-        is_unplanned || self.may_have_killed || self.version < Version::V0_4
+        is_unplanned || self.may_have_killed
     }
 
     /// Notes that a sandbox may have gone back to its last checkpoint, without a planned stop.

@@ -1,4 +1,4 @@
-//! Short runs of the chaos test, and proofs that it sees the faults of releases.
+//! Short runs of the chaos test.
 
 use std::process::{Command, Stdio};
 
@@ -39,35 +39,4 @@ fn random_operations_and_faults_lose_nothing() {
     let first = 2 * turn.parse::<u64>().expect("the turn is a number") % SEEDS;
     let end = first + 2;
     expect_no_violation(&format!("--seeds={first}..{end} --steps=150 --shrink=0s"));
-}
-
-/// After a change of the weights or lists, another seed may have to take the place of `seed`.
-fn expect_finding(release: &str, seed: u64, texts: &[&str]) {
-    let end = seed + 1;
-    let report = run_chaos(&format!(
-        "--release={release} --seeds={seed}..{end} --shrink=0s"
-    ));
-    let message = report["findings"][0]["message"].to_string();
-    assert!(
-        texts.iter().any(|text| message.contains(text)),
-        "{report:#}"
-    );
-}
-
-#[test]
-#[ignore = "builds another release: ops/test --long"]
-fn loss_of_release_38169c27_is_found() {
-    expect_finding("38169c27", 20, &["chunk"]);
-}
-
-#[test]
-#[ignore = "runs a seed for each fault: ops/test --long"]
-fn faults_of_release_48473922_are_found() {
-    expect_finding("48473922", 33, &["a planned stop has lost an ignored file"]);
-    // After a writeback to a full disk, a read fails on Linux 7.3. On 6.18, it has wrong bytes.
-    expect_finding(
-        "48473922",
-        21,
-        &["Input/output error", "file1 is -1, not 5"],
-    );
 }

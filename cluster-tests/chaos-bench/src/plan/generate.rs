@@ -5,7 +5,7 @@ use tidepool_cluster_tests::random::Random;
 
 use super::script::{
     Action, Fault, GROUP, GROUP_WITH_VOLUME, MODEL_SERVER, NO_MOUNT, OWN_SIZE, OWN_VOLUME,
-    Operation, SANDBOXES, SMALL_MEMORY, Script, Setup, Step, Version,
+    Operation, SANDBOXES, SMALL_MEMORY, Script, Setup, Step,
 };
 
 /// Operations with their weights. Every seed has these.
@@ -120,8 +120,8 @@ const SANDBOX_OPTIONS: &[(&str, u64)] = &[
     ("--if-unrestorable=wait", 4),
 ];
 
-/// Options that release 0.3 lacks: those of the hosts, and of the sandboxes to go with them.
-const OPTIONS_OF_0_4: &[(&str, &str, u64)] = &[
+/// Further options: those of the hosts, and of the sandboxes to go with them.
+const FURTHER_OPTIONS: &[(&str, &str, u64)] = &[
     ("--feature=chaos", "--need=chaos", 3),
     ("--network-range=198.18.0.0/20", "--network", 8),
     ("--without-shortcut=changed-ranges", "", 10),
@@ -133,8 +133,8 @@ const OPTIONS_OF_0_4: &[(&str, &str, u64)] = &[
     ("--without-shortcut=spare-containers", "", 10),
 ];
 
-/// Operations on features that release 0.3 lacks, each with the steps among which one has it.
-const OPERATIONS_OF_0_4: &[(Operation, u64)] = &[
+/// Further operations, each with the steps among which one has it.
+const FURTHER_OPERATIONS: &[(Operation, u64)] = &[
     (Operation::Transact, 25),
     (Operation::RevokeRules, 50),
     (Operation::ChangeSecret, 50),
@@ -145,7 +145,7 @@ const OPERATIONS_OF_0_4: &[(Operation, u64)] = &[
 ];
 
 /// Steps that belong together, each with the steps among which one begins them. A seed has a
-/// random half of these, from release 0.4 on.
+/// random half of these.
 const SEQUENCES: &[(&[Operation], u64)] = &[
     (&[Operation::Terminal], 80),
     (&[Operation::VisitByE2b], 200),
@@ -183,53 +183,41 @@ const RECOVERIES: &[Operation] = &[
     Operation::Drain,
 ];
 
-/// Draws later additions apart, so that a seed keeps the steps that found the faults of a release.
-pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: Version) -> Script {
+/// Each part draws from random numbers of its own, so a new part leaves the others as they are.
+pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64) -> Script {
     let mut script = draw_basic_script(seed, length, fault_weight);
-    script.setup.is_mixed = version >= Version::V0_6 && script.setup.hosts > 1 && seed % 4 == 2;
-    if version >= Version::V0_4 {
-        add_options_of_0_4(&mut script.setup, seed);
-        add_steps_of_0_4(&mut script.steps, seed);
-        add_sequences(&mut script.steps, seed);
+    script.setup.is_mixed = script.setup.hosts > 1 && seed % 4 == 2;
+    add_further_options(&mut script.setup, seed);
+    add_further_steps(&mut script.steps, seed);
+    add_sequences(&mut script.steps, seed);
+    if seed % 5 == 3 {
+        let of_pods = ["--leave-disk=1", "--private-range=192.0.2.128/25"];
+        script.setup.host_options.extend(of_pods.map(String::from));
     }
-    if version >= Version::V0_5 {
-        if seed % 5 == 3 {
-            let of_pods = ["--leave-disk=1", "--private-range=192.0.2.128/25"];
-            script.setup.host_options.extend(of_pods.map(String::from));
-        }
-        add_lifetimes(&mut script, seed);
-    }
-    script.setup.verifies = version >= Version::V0_5 && seed % 5 == 1;
-    if version >= Version::V0_5 {
-        add_placement(&mut script, seed);
-        add_resizes_and_logs(&mut script.steps, seed);
-        add_volumes(&mut script, seed);
-        add_ready_instances(&mut script, seed);
-        add_groups(&mut script.setup, seed, version);
-        add_untouched_servers(&mut script.setup, seed);
-    }
-    if version >= Version::V0_6 && script.setup.hosts > 1 {
+    add_lifetimes(&mut script, seed);
+    script.setup.verifies = seed % 5 == 1;
+    add_placement(&mut script, seed);
+    add_resizes_and_logs(&mut script.steps, seed);
+    add_volumes(&mut script, seed);
+    add_ready_instances(&mut script, seed);
+    add_groups(&mut script.setup, seed);
+    add_untouched_servers(&mut script.setup, seed);
+    if script.setup.hosts > 1 {
         add_reclaims(&mut script.steps, seed);
     }
-    if version >= Version::V0_6 && seed % 5 < 3 {
+    if seed % 5 < 3 {
         add_model_servers(&mut script, seed);
     }
-    if version >= Version::V0_6 {
-        add_habits_of_docker(&mut script, seed);
-    }
-    if version >= Version::V0_7 && !script.setup.is_mixed {
-        add_trainers(&mut script, seed);
-    }
-    if version >= Version::V0_8 && !script.setup.is_mixed {
-        let random = &mut Random::new(seed.rotate_left(24) ^ 116);
-        insert_operation(&mut script.steps, Operation::ExpireByRule, 10, random);
-        let random = &mut Random::new(seed.rotate_left(24) ^ 122);
-        insert_operation(&mut script.steps, Operation::FollowIntoFork, 8, random);
-        choose_way_of_memory(&mut script.setup, seed);
-        add_own_sizes(&mut script.setup, seed);
-    }
+    add_habits_of_docker(&mut script, seed);
+    add_trainers(&mut script, seed);
+    let random = &mut Random::new(seed.rotate_left(24) ^ 116);
+    insert_operation(&mut script.steps, Operation::ExpireByRule, 10, random);
+    let random = &mut Random::new(seed.rotate_left(24) ^ 122);
+    insert_operation(&mut script.steps, Operation::FollowIntoFork, 8, random);
+    choose_way_of_memory(&mut script.setup, seed);
+    add_own_sizes(&mut script.setup, seed);
     let setup = &mut script.setup;
-    if version >= Version::V0_6 && setup.store_nodes == 0 && seed % 3 == 1 {
+    if setup.store_nodes == 0 && seed % 3 == 1 {
         setup.host_options.push("--replace-node-after=2s".into());
     }
     script
@@ -317,8 +305,7 @@ fn add_untouched_servers(setup: &mut Setup, seed: u64) {
     }
 }
 
-fn add_groups(setup: &mut Setup, seed: u64, version: Version) {
-    let are_able = version >= Version::V0_6;
+fn add_groups(setup: &mut Setup, seed: u64) {
     let random = &mut Random::new(seed.rotate_left(24) ^ 92);
     for options in &mut setup.sandbox_options {
         let has = |option: &str| options.iter().any(|own| own == option);
@@ -327,7 +314,7 @@ fn add_groups(setup: &mut Setup, seed: u64, version: Version) {
         }
         if !has(OWN_VOLUME) {
             options.push((*random.pick(&[GROUP, GROUP_WITH_VOLUME])).into());
-        } else if are_able {
+        } else {
             options.push(GROUP.into());
         }
     }
@@ -468,9 +455,9 @@ fn draw_basic_script(seed: u64, length: usize, fault_weight: u64) -> Script {
     Script { setup, steps }
 }
 
-fn add_options_of_0_4(setup: &mut Setup, seed: u64) {
+fn add_further_options(setup: &mut Setup, seed: u64) {
     let random = &mut Random::new(!seed);
-    for &(of_host, of_sandbox, rarity) in OPTIONS_OF_0_4 {
+    for &(of_host, of_sandbox, rarity) in FURTHER_OPTIONS {
         if random.one_in(rarity) {
             setup.host_options.push(of_host.into());
             let options = &mut setup.sandbox_options[random.below(SANDBOXES as u64) as usize];
@@ -498,12 +485,12 @@ fn add_microvms(setup: &mut Setup, place: usize) {
 }
 
 /// Inserts those operations, and more often right after the start of a fault.
-fn add_steps_of_0_4(steps: &mut Vec<Step>, seed: u64) {
+fn add_further_steps(steps: &mut Vec<Step>, seed: u64) {
     let random = &mut Random::new(seed.rotate_left(32));
     for step in std::mem::take(steps) {
         steps.push(step);
         let is_fault = matches!(step.operation, Operation::Fault(_));
-        for &(operation, rarity) in OPERATIONS_OF_0_4 {
+        for &(operation, rarity) in FURTHER_OPERATIONS {
             if random.one_in(if is_fault { rarity / 6 } else { rarity }) {
                 steps.push(Step {
                     operation,
@@ -641,7 +628,7 @@ mod tests {
     #[test]
     fn printed_script_reads_back_as_that_of_its_seed() {
         for seed in 0..20 {
-            let script = draw_script(seed, 500, 9, Version::V0_5);
+            let script = draw_script(seed, 500, 9);
             assert_eq!(Script::parse(&script.to_string()).unwrap(), script);
         }
     }

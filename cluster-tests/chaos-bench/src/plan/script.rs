@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) const SANDBOXES: usize = 3;
 
 /// The commit of the older hosts in a mixed cluster.
-pub(crate) const MIXED_RELEASE: &str = "9e7b7274";
+pub(crate) const MIXED_RELEASE: &str = "d269220a";
 /// The option with which three guests overfill a host.
 pub(crate) const SMALL_MEMORY: &str = "--total-memory=160MiB";
 /// The option with which each new sandbox of a place keeps its files in a volume of its own.
@@ -32,31 +32,6 @@ pub(crate) const NO_MOUNT: &str = "--label=mounts=none";
 /// second, the workload's files lie on a volume that both services mount.
 pub(crate) const GROUP: &str = "--group";
 pub(crate) const GROUP_WITH_VOLUME: &str = "--group=volume";
-
-/// The version of the programs under test. A script draws only the features that it has.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Version {
-    V0_3,
-    V0_4,
-    V0_5,
-    V0_6,
-    V0_7,
-    V0_8,
-}
-
-impl Version {
-    /// Takes the second number of a release's version, or `None` for this checkout.
-    pub(crate) fn from_minor(minor: Option<u32>) -> Self {
-        match minor {
-            Some(..4) => Self::V0_3,
-            Some(4) => Self::V0_4,
-            Some(5) => Self::V0_5,
-            Some(6) => Self::V0_6,
-            Some(7) => Self::V0_7,
-            _ => Self::V0_8,
-        }
-    }
-}
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Script {

@@ -72,7 +72,6 @@ impl Injection {
             Fault::StopDaemon => self.suspend(self.on_target(|machine| machine.host.daemon_pid())),
             Fault::KillHelper | Fault::StopHelper => {
                 let mut wanted = *self.random.pick(PASSING_HELPERS);
-                // Drawn apart, so that the seeds of a release hit the same helpers.
                 if self.machines.lock().serves_all_disks() && self.random.one_in(2) {
                     wanted = "disk-server";
                 }

@@ -15,7 +15,7 @@ use tidepool_model_server::server::Behavior;
 
 use super::e2b::{E2B_KEY, E2B_PORT};
 use super::machine::Machine;
-use crate::plan::script::{MIXED_RELEASE, MODEL_SERVER_PORT, Setup, Version};
+use crate::plan::script::{MIXED_RELEASE, MODEL_SERVER_PORT, Setup};
 
 pub(crate) const HOST_PORT: u16 = 7440;
 const STORE_PORT: u16 = 7480;
@@ -38,7 +38,6 @@ pub(crate) struct Machines {
     pub(crate) setup: Setup,
     pub(crate) model: ScriptedModel,
     release: Option<Release>,
-    version: Version,
     store: Store,
     /// The server of the bucket, and its proxy on each machine.
     bucket: Option<(S3Server, Vec<Acceptor>)>,
@@ -46,7 +45,7 @@ pub(crate) struct Machines {
 
 impl Machines {
     /// Starts the store and the first host.
-    pub(crate) fn start(setup: &Setup, release: Option<&Release>, version: Version) -> Self {
+    pub(crate) fn start(setup: &Setup, release: Option<&Release>) -> Self {
         // First, so that the server's mount namespace holds no disk of a machine.
         let bucket = setup.has_bucket.then(|| (S3Server::start(), Vec::new()));
         let store = if setup.store_nodes == 0 {
@@ -66,7 +65,6 @@ impl Machines {
             setup: setup.clone(),
             model: ScriptedModel::start(Behavior::new(Default::default(), latency)),
             release: release.cloned(),
-            version,
             store,
             bucket,
         };
@@ -165,15 +163,13 @@ impl Machines {
     }
 
     fn prepare_machine(&self, number: u64, mut options: Vec<String>) -> Machine {
-        if self.version >= Version::V0_4 {
-            let registry = format!("{}:{REGISTRY_PORT}", ip(CLIENT));
-            options.extend([
-                format!("--e2b={}:{E2B_PORT}", ip(number)),
-                format!("--e2b-key={E2B_KEY}"),
-                format!("--registries={registry}"),
-                format!("--registry-insecure={registry}"),
-            ]);
-        }
+        let registry = format!("{}:{REGISTRY_PORT}", ip(CLIENT));
+        options.extend([
+            format!("--e2b={}:{E2B_PORT}", ip(number)),
+            format!("--e2b-key={E2B_KEY}"),
+            format!("--registries={registry}"),
+            format!("--registry-insecure={registry}"),
+        ]);
         if let Some((server, _)) = &self.bucket {
             options.extend(server.list_access_options());
         }

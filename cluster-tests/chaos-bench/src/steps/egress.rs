@@ -14,7 +14,7 @@ use super::turns::{
     acknowledge_turn, confirm_writes, save_memory, take_checkpoint, take_turn, take_withheld_turn,
 };
 use crate::plan::model::Sandbox;
-use crate::plan::script::{Action, Version};
+use crate::plan::script::Action;
 use crate::rig::client::unless_gone;
 use crate::rig::machines::CLIENT;
 use crate::violation::{Checked, Kind};
@@ -52,7 +52,7 @@ pub(super) fn run_transaction(world: &mut World, sandbox: &mut Sandbox) -> Check
 
 /// A transaction holds a write back even if the rules call it safe to repeat. Returns its key.
 fn withhold_write(world: &mut World, sandbox: &mut Sandbox) -> Checked<String> {
-    if world.version < Version::V0_5 || world.random.one_in(2) {
+    if world.random.one_in(2) {
         return take_withheld_turn(world, sandbox);
     }
     let name = sandbox.name.clone();
@@ -108,9 +108,7 @@ pub(super) fn revoke_rules(world: &mut World, sandbox: &mut Sandbox) -> Checked 
     world.ask_about(sandbox, |api| {
         api.ask(calls::replace_egress(&name, &closed))
     })?;
-    if world.version >= Version::V0_5 {
-        change_rules_in_parallel(world, sandbox)?;
-    }
+    change_rules_in_parallel(world, sandbox)?;
     if world.random.one_in(2) {
         roll_back(world, sandbox)?;
     }

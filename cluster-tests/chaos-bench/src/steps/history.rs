@@ -8,7 +8,7 @@ use tidepool_proto::api::{CheckpointInfo, ForkRequest, MergeRequest, RestoreRequ
 use super::life::{check_verification, forget_sandbox, note_rollback};
 use super::turns::{acknowledge_key, draw_command, run_command, save_memory, take_turn};
 use crate::plan::model::{Sandbox, State};
-use crate::plan::script::{Action, GROUP, GROUP_WITH_VOLUME, Version};
+use crate::plan::script::{Action, GROUP, GROUP_WITH_VOLUME};
 use crate::rig::client::unless_gone;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
@@ -175,9 +175,7 @@ pub(super) fn merge_fork(world: &mut World, parent: &mut Sandbox) -> Checked {
         .is_some()
     {
         run_command(world, &mut fork, write)?;
-        if world.version >= Version::V0_5 {
-            check_patch(world, &fork, write.slot)?;
-        }
+        check_patch(world, &fork, write.slot)?;
         take_turn(world, parent, Action::Append)?;
         let request = MergeRequest {
             from: fork.name.clone(),

@@ -7,7 +7,7 @@ use tidepool_proto::api::health::HealthState;
 
 use super::turns::save_memory;
 use crate::plan::model::Sandbox;
-use crate::plan::script::{Fault, Version};
+use crate::plan::script::Fault;
 use crate::rig::client::Failure;
 use crate::rig::machines::LAST_HOST;
 use crate::violation::{Checked, Kind};
@@ -68,7 +68,7 @@ pub(super) fn visit_spot_host(world: &mut World, sandbox: &mut Sandbox) -> Check
     world.ask_about(sandbox, |api| {
         api.ask(calls::move_sandbox(&sandbox.name, &request))
     })?;
-    if world.version >= Version::V0_7 && world.random.one_in(3) {
+    if world.random.one_in(3) {
         world.machines.lock().close_spot_host();
     } else {
         imitation.set_notice(true);

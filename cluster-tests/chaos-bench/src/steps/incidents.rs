@@ -6,14 +6,8 @@ use tidepool_proto::api::events::EventRange;
 use tidepool_proto::api::{ApiError, ExecRequest, IncidentKind, TurnInfo};
 
 use crate::plan::model::{Sandbox, State};
-use crate::plan::script::Version;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
-
-/// Releases before 0.6 tell no incidents.
-fn are_told(world: &World) -> bool {
-    world.version >= Version::V0_6
-}
 
 /// Checks the result of a command that has found the state `found`.
 pub(super) fn check_result(
@@ -22,9 +16,6 @@ pub(super) fn check_result(
     found: &State,
     turn: &TurnInfo,
 ) -> Checked {
-    if !are_told(world) {
-        return Ok(());
-    }
     let describe = |what: &str| {
         format!(
             "turn {} of {} {what}: {:?}",
@@ -41,10 +32,8 @@ pub(super) fn check_result(
     Kind::WrongState.unless(!is_false_alarm, || describe("has lost no processes"))?;
     let is_undone = (turn.incidents.find(IncidentKind::Replay)).is_some_and(|replay| replay.masked);
     Kind::WrongState.unless(!is_undone, || describe("is not undone"))?;
-    if world.version >= Version::V0_7 && !world.setup.is_mixed {
-        let is_forgotten = tells_loss && turn.mask.find(IncidentKind::ProcessesLost).is_none();
-        Kind::WrongState.unless(!is_forgotten, || describe("lacks the loss in its mask"))?;
-    }
+    let is_forgotten = tells_loss && turn.mask.find(IncidentKind::ProcessesLost).is_none();
+    Kind::WrongState.unless(!is_forgotten, || describe("lacks the loss in its mask"))?;
     check_failover(world, sandbox, turn)
 }
 
@@ -85,9 +74,6 @@ pub(super) fn check_replay(
     request: &ExecRequest,
     answer: &ExecAnswer,
 ) -> Checked {
-    if !are_told(world) {
-        return Ok(());
-    }
     let replay = answer.turn.incidents.find(IncidentKind::Replay);
     let is_right =
         replay.is_some_and(|replay| sandbox.is_undone.is_none_or(|is| is == replay.masked));
@@ -123,7 +109,7 @@ pub(super) fn check_replay(
 
 /// Notes a rollback to the checkpoint `id`, for the key of the last command.
 pub(super) fn note_undoing(world: &World, sandbox: &mut Sandbox, id: &str) -> Checked {
-    let Some(last) = sandbox.last_turn.as_ref().filter(|_| are_told(world)) else {
+    let Some(last) = sandbox.last_turn.as_ref() else {
         return Ok(());
     };
     let target = world

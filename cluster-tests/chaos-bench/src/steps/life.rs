@@ -9,7 +9,7 @@ use super::incidents::note_undoing;
 use super::secret::set_secret;
 use super::turns::{acknowledge_key, save_memory, take_turn};
 use crate::plan::model::{Sandbox, State};
-use crate::plan::script::{Action, NO_MOUNT, OWN_VOLUME, Version};
+use crate::plan::script::{Action, NO_MOUNT, OWN_VOLUME};
 use crate::rig::client::unless_gone;
 use crate::rig::image::IMAGE;
 use crate::violation::{Checked, Kind};
@@ -110,7 +110,7 @@ pub(super) fn stop_sandbox(world: &mut World, sandbox: &mut Sandbox) -> Checked 
     if !world.random.one_in(2) {
         client.ask(|| calls::remove_sandbox(name, false))?;
         world.forgive_loss(sandbox);
-    } else if world.version >= Version::V0_5 && world.random.one_in(2) {
+    } else if world.random.one_in(2) {
         client.run_cli(&format!("sandbox stop {name}"))?;
     } else {
         client.ask(|| calls::stop_sandbox(name))?;

@@ -31,9 +31,7 @@ use tidepool_cluster_tests::random::Random;
 use tidepool_proto::api::SandboxState::{Dead, Paused, Running};
 
 use crate::plan::model::Sandbox;
-use crate::plan::script::{
-    Action, Fault, GROUP, NO_MOUNT, Operation, SANDBOXES, SMALL_MEMORY, Step, Version,
-};
+use crate::plan::script::{Action, Fault, NO_MOUNT, Operation, SANDBOXES, SMALL_MEMORY, Step};
 use crate::rig::faults;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
@@ -106,11 +104,6 @@ fn applies(world: &World, step: Step) -> bool {
     let sandbox = &world.sandboxes[&step.place];
     let (runs, is_cluster) = (sandbox.phase == Running, world.setup.hosts > 1);
     match step.operation {
-        Operation::Merge | Operation::Resize
-            if sandbox.has_option(GROUP) && world.version < Version::V0_6 =>
-        {
-            false
-        }
         Operation::Turn(Action::Agent) => {
             runs && (sandbox.has_option("--agent") || sandbox.has_option("--model-at"))
         }

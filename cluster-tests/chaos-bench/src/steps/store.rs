@@ -3,7 +3,6 @@
 use tidepool_cluster_tests::output::EXIT_PARTIAL;
 
 use super::life::clear_place;
-use crate::plan::script::Version;
 use crate::rig::client::unless_gone;
 use crate::rig::image::IMAGE;
 use crate::violation::{Checked, Kind};
@@ -31,11 +30,6 @@ pub(super) fn replace_image(world: &mut World) -> Checked {
     import_image(world)
 }
 
-/// Releases before 0.7 lack `df`, and the rules for sleepers, snapshots and templates.
-fn is_present_release(world: &World) -> bool {
-    world.version > Version::V0_6 && !world.setup.is_mixed
-}
-
 pub(super) fn set_rule(world: &mut World, place: usize) -> Checked {
     world.has_had_rule = true;
     let (name, client) = (&world.sandboxes[&place].name, &world.client);
@@ -52,11 +46,9 @@ pub(super) fn set_rule(world: &mut World, place: usize) -> Checked {
         .pick(&["--keep-last=1", "--keep-last=4", "--keep-within=3s"]);
     if world.random.one_in(2) {
         let mut line = format!("retention set {scope} {keep} --auto");
-        if is_present_release(world) {
-            // No sandbox rests for so long, so each one has to stay.
-            line += " --expire-sleeping=1d --expire-snapshots=1d --expire-templates=1d";
-            client.run_cli(&format!("{line} --dry-run"))?;
-        }
+        // No sandbox rests for so long, so each one has to stay.
+        line += " --expire-sleeping=1d --expire-snapshots=1d --expire-templates=1d";
+        client.run_cli(&format!("{line} --dry-run"))?;
         return client.run_cli(&line).map(drop);
     }
     client.run_cli(&format!("retention set {scope} {keep}"))?;
@@ -74,16 +66,13 @@ pub(super) fn set_rule(world: &mut World, place: usize) -> Checked {
 
 pub(super) fn collect_garbage(world: &World) -> Checked {
     let report = world.client.run_cli("gc run --grace=0s")?;
-    if is_present_release(world) {
-        world
-            .client
-            .retry(|entrance| match world.client.try_cli(entrance, "df") {
-                // A host is away.
-                Err(failure) if failure.code == EXIT_PARTIAL => Ok(()),
-                shown => shown.map(drop),
-            })?;
-    }
-    // Release 38169c27 has no such field, and fails instead.
+    world
+        .client
+        .retry(|entrance| match world.client.try_cli(entrance, "df") {
+            // A host is away.
+            Err(failure) if failure.code == EXIT_PARTIAL => Ok(()),
+            shown => shown.map(drop),
+        })?;
     let missing = report["missing"].as_u64().unwrap_or(0);
     Kind::MissingCheckpoint.unless(missing == 0, || {
         format!("checkpoints lack {missing} chunks")

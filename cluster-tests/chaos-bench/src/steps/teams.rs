@@ -13,7 +13,7 @@ use super::life::{forget_sandbox, restore_sandbox};
 use super::store::{collect_garbage, locate_backups};
 use super::turns::{run_command, take_turn};
 use crate::plan::model::{Command, Sandbox, State};
-use crate::plan::script::{Action, Version};
+use crate::plan::script::Action;
 use crate::rig::client::{Client, Failure, unless_gone};
 use crate::rig::e2b::Gateway;
 use crate::rig::image::IMAGE;
@@ -65,7 +65,7 @@ fn remove_team(client: &Client, team: &str) -> Checked {
 }
 
 pub(super) fn visit_as_team(world: &mut World) -> Checked {
-    if world.version >= Version::V0_5 && !world.has_had_rule && world.random.one_in(2) {
+    if !world.has_had_rule && world.random.one_in(2) {
         return exceed_history(world);
     }
     let (team, client) = (create_team(world, "--sandboxes=1")?, &world.client);
@@ -85,15 +85,13 @@ pub(super) fn visit_as_team(world: &mut World) -> Checked {
         .count();
     let is_within = seen.len() == 2 && (running < 2 || client.is_disturbed);
     Kind::BeyondRights.unless(is_within, || format!("{team} sees {listed}"))?;
-    if world.version >= Version::V0_5 {
-        let visitor = Visitor {
-            world,
-            team: &team,
-            token: secret,
-            sandbox: "b",
-        };
-        visitor.exchange_files()?;
-    }
+    let visitor = Visitor {
+        world,
+        team: &team,
+        token: secret,
+        sandbox: "b",
+    };
+    visitor.exchange_files()?;
 
     client.run_cli(&format!("token revoke {id}"))?;
     client.choice.set(client.choice.get() + 1);
@@ -224,9 +222,7 @@ impl SavedTeam {
             format!("a new cluster cannot restore {failed:?}")
         })?;
         check_admission(client, Some(AUDITOR), &self.revoked, false)?;
-        if world.version >= Version::V0_5 {
-            check_admission(client, Some(AUDITOR), &self.kept, false)?;
-        }
+        check_admission(client, Some(AUDITOR), &self.kept, false)?;
         client.retry(|_| Ok(api.ask(calls::restore_sandbox(name, &Default::default()))?))?;
         let states = std::slice::from_ref(&self.sandbox.state);
         check_state(world, &api, name, states, "its backup")?;

@@ -9,7 +9,7 @@ use super::hosts::move_sandbox;
 use super::life::put_to_sleep;
 use super::turns::{read_report, save_memory, take_turn};
 use crate::plan::model::Sandbox;
-use crate::plan::script::{Action, Version};
+use crate::plan::script::Action;
 use crate::rig::client::unless_gone;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
@@ -74,7 +74,7 @@ fn replace_instance(world: &mut World, sandbox: &mut Sandbox) -> Checked {
     let (name, choice) = (sandbox.name.clone(), world.random.below(4));
     match choice {
         0 if world.setup.hosts > 1 => return move_sandbox(world, sandbox),
-        1 if world.version >= Version::V0_5 => return put_to_sleep(world, sandbox),
+        1 => return put_to_sleep(world, sandbox),
         2 => world.client.ask(|| calls::stop_sandbox(&name))?,
         _ => {}
     }

@@ -12,6 +12,7 @@ from pathlib import Path, PurePosixPath
 from typing import IO, NamedTuple
 
 from .errors import InvalidError
+from .text_files import read_text
 
 log = logging.getLogger("tidepool")
 
@@ -69,11 +70,6 @@ class IgnoreRules:
             if any(map(expression.fullmatch, paths)):
                 return not is_exception
         return False
-
-
-def read_text(path: Path) -> str:
-    """Comments may have any encoding. The daemon warns of replaced bytes in an instruction."""
-    return path.read_bytes().decode("utf-8-sig", "replace")
 
 
 def locate_dockerfile(context: Path) -> Path:

@@ -7,11 +7,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 from .api import Api, Retry, describe_cut_answer, make_key, read_lines, read_result
-from .build_context import locate_dockerfile, pack_context, read_text
+from .build_context import locate_dockerfile, pack_context
 from .changes import Change
 from .errors import BuildError, parse_error
 from .files import read_chunks
 from .records import ImageInfo, Json, parse_record
+from .text_files import read_text
 
 MAX_QUOTED = 2000
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from .api import Api
 from .errors import InvalidError, NotFoundError, TidepoolError
 from .records import Json
+from .text_files import read_text
 
 MAX_FILES = 256
 MAX_BYTES = 2 << 20
@@ -74,12 +75,9 @@ def find_compose_files(path: Path) -> list[Path]:
 def read_file(path: str) -> str | None:
     """Returns None if no file is there. A `.env` may well be a directory."""
     try:
-        with open(path, encoding="utf-8", newline="") as file:
-            return file.read(MAX_BYTES + 1)
+        return read_text(Path(path), MAX_BYTES)
     except (FileNotFoundError, IsADirectoryError, NotADirectoryError):
         return None
-    except UnicodeDecodeError as error:
-        raise InvalidError(f"{path} is not UTF-8: {error}") from None
 
 
 def select_variables(contents: Mapping[str, str | None], variables: Mapping[str, str]) -> Json:

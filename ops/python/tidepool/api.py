@@ -16,14 +16,13 @@ from typing import Any
 
 import httpx
 
-from .changes import KEY_HEADER, REPLAYED_HEADER, Change, check_key
+from .changes import Change, check_key
 from .endpoints import Endpoint
 from .errors import DeadSandboxError, TidepoolError, UnavailableError, parse_error
 from .holdups import Holdups, is_awaited
 from .hosts import Hosts
 from .orphans import Orphans
 from .owners import KnownOwners
-from .records import Json, SandboxInfo, parse_record
 from .watchdog import PROBE_TIME_S, QUIET_TIME_S, SilentHostError, Watchdog, WatchedBody
 
 TRANSIENT_ERRORS = (httpx.TransportError, ssl.SSLError, UnavailableError)
@@ -117,11 +116,6 @@ class Api:
                     await on_refusal(response)
                 raise failure
             self.hosts.note_success(endpoint)
-            if KEY_HEADER in request.headers and REPLAYED_HEADER not in response.headers:
-                raise TidepoolError(
-                    f"the host at {endpoint.address} is older than 0.7, and has carried out this "
-                    "call without its key; upgrade the host"
-                )
             yield response
 
     async def call(
@@ -168,11 +162,9 @@ class Retry:
         self._is_awaited = is_awaited or bool(sandbox_id)
         self._room = room or RoomWait(None)
         self._sandbox_id = sandbox_id
-        self._began_ms = time.time() * 1000
         self._left_s = api.retry_for
         self._delay_s = FIRST_DELAY_S
         self._failures = 0
-        self._seemed_dead = False
         self.has_unsaved_command = False
         """The request has started a command that only a further try would bring back."""
 
@@ -219,7 +211,7 @@ class Retry:
         is_holdup = self._is_awaited and getattr(error, "reason", None) not in OWN_LIMITS
         if is_holdup:
             self._api.note_holdup(self._find_start_of_holdup(error))
-        if isinstance(error, UnavailableError) and await self._has_sandbox_died(error):
+        if isinstance(error, UnavailableError) and self._has_sandbox_died(error):
             dead = DeadSandboxError(str(error))
             dead.reason = error.reason
             raise dead from None
@@ -259,28 +251,9 @@ class Retry:
         is_early = self._failures < len(self._api.endpoints) + FIRST_CONTACT_TRIES
         return self._left_s > 0 and (self._api.has_answered or is_early)
 
-    async def _has_sandbox_died(self, error: UnavailableError) -> bool:
-        if not self._sandbox_id:
-            return False
-        if error.reason is None:
-            return await self._ask_older_host()
+    def _has_sandbox_died(self, error: UnavailableError) -> bool:
         # The host restores a sandbox after lack of memory, but the command would kill it again.
-        return error.reason in ("dead", "out_of_memory")
-
-    async def _ask_older_host(self) -> bool:
-        """Finds out whether the sandbox has died, for a host whose errors have no reason."""
-        try:
-            async with self._api.open("GET", f"sandboxes/{self._sandbox_id}") as response:
-                info: Json = await read_result(response)
-        except TRANSIENT_ERRORS:
-            return False
-        death = info.get("last_death")
-        if death and death["reason"] == "out_of_memory" and death["at_ms"] >= self._began_ms:
-            return True
-        # A sandbox between two lives seems dead for a moment, so ask twice.
-        seemed_dead_before = self._seemed_dead
-        self._seemed_dead = parse_record(SandboxInfo, info).needs_restore
-        return seemed_dead_before and self._seemed_dead
+        return bool(self._sandbox_id) and error.reason in ("dead", "out_of_memory")
 
 
 def is_cancelled() -> bool:

@@ -35,11 +35,6 @@ from .volumes import AsyncVolume, VolumeInfo, format_mounts, locate_volume, pars
 RETRY_TIME_S = 120
 UPLOAD_PIECE_BYTES = 1 << 20
 MAX_TTL_S = (1 << 32) - 1
-# At the plain route, an older host would create the sandbox without these.
-STRICT_FIELDS = {"needs", "egress", "sleep_after_s", "isolation", "host"}
-STRICT_FIELDS |= {"ttl_s", "on_expiry", "labels", "group", "volumes", "image_mounts"}
-STRICT_FIELDS |= {"if_unrestorable", "require_processes", "nested_namespaces", "private_networks"}
-STRICT_FIELDS |= {"model_at", "shm_bytes", "tmpfs", "ulimits", "extra_hosts", "own_size"}
 
 
 class FileContent:
@@ -297,7 +292,7 @@ class AsyncClient:
         return await self._api.orphans.guard(request["name"], starting, abandon)
 
     async def _start_sandbox(self, request: Json, room: RoomWait, has_key: bool) -> AsyncSandbox:
-        info = await self._send_creation(request, room)
+        info = await self._api.call("POST", "sandboxes", room=room, json=request)
         for warning in info.get("warnings", []):
             logging.getLogger("tidepool").warning("%s", warning)
         self._renewer.begin(info["id"], info.get("lifetime"))
@@ -314,23 +309,6 @@ class AsyncClient:
                     await sandbox.remove()
             raise
         return sandbox
-
-    async def _send_creation(self, request: Json, room: RoomWait) -> Json:
-        route = "strict/sandboxes" if request.keys() & STRICT_FIELDS else "sandboxes"
-        try:
-            return dict(await self._api.call("POST", route, room=room, json=request))
-        except (InvalidError, NotFoundError):
-            # Adapters always ask for a time that ends in sleep, and must work with older hosts.
-            if "ttl_s" not in request or "on_expiry" in request or await self._knows_lifetimes():
-                raise
-        logging.getLogger("tidepool").warning(
-            "the host is older than 0.5, so %s has no time to live", request["name"]
-        )
-        return await self._send_creation({k: v for k, v in request.items() if k != "ttl_s"}, room)
-
-    async def _knows_lifetimes(self) -> bool:
-        async with self._api.open("GET", "openapi.json") as response:
-            return b"/v1/sandboxes/{sandbox}/renew" in await response.aread()
 
     async def read_compose(
         self,

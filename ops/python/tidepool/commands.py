@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Any, TypedDict
 from urllib.parse import quote
 
-from .api import Api, Retry, choose_key, describe_cut_answer, read_lines, read_result
+from .api import Retry, choose_key, describe_cut_answer, read_lines, read_result
 from .changes import REPLAYED_HEADER, Change
 from .errors import InvalidError, NotFoundError
 from .handles import SandboxApi
@@ -72,7 +72,7 @@ class AsyncCommand:
 
     def __init__(
         self,
-        api: Api,
+        api: SandboxApi,
         sandbox_id: str,
         request: Json,
         stdin_bytes: int = 0,
@@ -81,8 +81,7 @@ class AsyncCommand:
         """`change` is None for a command that another handle has started."""
         self.key: str = request["key"]
         self.argv: list[str] = request["argv"]
-        # A pickle of release 0.6 has a plain `Api`.
-        self._api = api if isinstance(api, SandboxApi) else SandboxApi(api, sandbox_id)
+        self._api = api
         self._sandbox_id = sandbox_id
         self._request = request
         self._stdin_bytes = stdin_bytes
@@ -103,10 +102,7 @@ class AsyncCommand:
 
     async def _follow(self, *, may_be_late: bool) -> AsyncGenerator[ExecEvent, None]:
         """Unless the reader may be late by its own choice, a gap in the output masks."""
-        # At the plain route, an older host would ignore these fields.
-        is_strict = any(map(self._request.get, ["service", "refuse_undone", "follow"]))
-        prefix = "strict/" if is_strict else ""
-        path = f"{prefix}sandboxes/{self._sandbox_id}/exec"
+        path = f"sandboxes/{self._sandbox_id}/exec"
         progress = ExecProgress(is_saved=self._is_saved and not self._request.get("resume"))
         retry, event = Retry(self._api, self._sandbox_id), None
         own: tuple[Incident, ...] = ()

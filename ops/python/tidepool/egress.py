@@ -9,7 +9,6 @@ from typing import Literal, TypedDict, Unpack, cast
 
 from .api import Api, Retry, choose_key, read_result
 from .changes import Change
-from .errors import NotFoundError
 from .records import Json, parse_record, parse_writes
 from .records import Resolution as Resolution
 from .records import WriteInfo as WriteInfo
@@ -68,17 +67,10 @@ class AsyncEgress:
         self, *, key: str | None = None, **changes: Unpack[EgressPolicy]
     ) -> None:
         """Replaces the named rules in one step, and closes the connections that they forbid."""
-        try:
-            await self._change({"set": changes}, key)
-        except NotFoundError:
-            # A host of release 0.4 can only replace all rules.
-            policy = await self.get_policy() | changes
-            await self._api.call(
-                "POST", f"{self._url}/egress", json=policy, change=Change(key, changes)
-            )
+        await self._change({"set": changes}, key)
 
     async def allow(self, *destinations: str, key: str | None = None) -> EgressPolicy:
-        """Allows further destinations, and loses no parallel change. It needs release 0.5."""
+        """Allows further destinations, and loses no parallel change."""
         return await self._change({"allow": destinations}, key)
 
     async def revoke(self, *destinations: str, key: str | None = None) -> EgressPolicy:

@@ -15,7 +15,7 @@ class TidepoolError(Exception):
     reason: str | None = None
     """What became of the sandbox or its host, such as `moved`, `dead` or `out_of_memory`.
 
-    None if the error is not from a host, or from one that knows no reasons.
+    None if the error is not from a host, or has no such reason.
     """
 
 

@@ -30,11 +30,9 @@ def is_set(value: object) -> bool:
 async def post_demanding(
     api: Api, path: str, fields: Json, wishes: Json, room: RoomWait | None = None
 ) -> Any:
-    """Sends a request with those of `wishes` that are set, which no host may ignore."""
+    """Sends a request with those of `wishes` that are set."""
     demands = {name: value for name, value in wishes.items() if is_set(value)}
-    # At the plain route, an older host would skip a check, or make a fork that may write.
-    route = f"strict/{path}" if demands else path
-    return await api.call("POST", route, room=room, json=fields | demands)
+    return await api.call("POST", path, room=room, json=fields | demands)
 
 
 async def make_forks(

@@ -16,7 +16,7 @@ MAX_SANDBOXES = 100_000
 
 def is_awaited(path: str) -> bool:
     """Returns whether a request holds the work of a sandbox up. A look or a renewal does not."""
-    collection, *rest = path.removeprefix("strict/").split("/", 2)
+    collection, *rest = path.split("/", 2)
     return collection == "sandboxes" and rest[1:] not in ([], ["renew"])
 
 

@@ -5,11 +5,12 @@
 
 import asyncio
 import logging
+import re
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, closing
 from urllib.parse import quote
 
-from .api import Retry
+from .api import Retry, parse_failure
 from .connections import Connection, open_connection
 from .endpoints import SERVER_NAME, Endpoint
 from .errors import TidepoolError, UnavailableError
@@ -89,12 +90,22 @@ async def request_upgrade(
                 raise UnavailableError("the host closed the connection")
             answer += data
         head, _, rest = answer.partition(b"\r\n\r\n")
-        status = int(head.split()[1])
-        if status != 101:
-            error = UnavailableError if status == 503 else TidepoolError
-            raise error(f"the host answered with status {status}: {rest.decode(errors='replace')}")
+        if int(head.split()[1]) != 101:
+            raise await read_refusal(connection, head, rest)
         on_failure.pop_all()
     return connection, rest
+
+
+async def read_refusal(connection: Connection, head: bytes, body: bytes) -> TidepoolError:
+    """Keeps the host's reason, which tells a dead sandbox from one that is on its way."""
+    status = int(head.split()[1])
+    length = re.search(rb"(?im)^content-length: *(\d+)", head)
+    while length and len(body) < int(length[1]) and (data := await connection.read()):
+        body += data
+    kind = UnavailableError if status == 503 else TidepoolError
+    error = kind(f"the host answered with status {status}: {body.decode(errors='replace')}")
+    error.reason = getattr(parse_failure(status, body), "reason", None)
+    return error
 
 
 async def copy_bytes(source: Connection, target: Connection) -> None:

@@ -103,11 +103,8 @@ async def read_project(
     for _ in range(MAX_FILES + 1):
         contents |= {path: given[path] if path in given else read_file(path) for path in wanted}
         chosen = select_variables(contents, os.environ if variables is None else variables)
-        try:
-            body = request | {"contents": contents, "variables": chosen}
-            reading = await api.call("POST", "compose/read", params=ALL_FIELDS, json=body)
-        except NotFoundError as error:
-            raise NotFoundError("Compose files need a host of 0.5 or newer") from error
+        body = request | {"contents": contents, "variables": chosen}
+        reading = await api.call("POST", "compose/read", params=ALL_FIELDS, json=body)
         if project := reading.get("project"):
             for warning in project["warnings"]:
                 warn_once(str(Path(request["files"][0]).parent), warning)

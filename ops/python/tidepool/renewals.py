@@ -56,19 +56,11 @@ class Renewer:
     async def renew(
         self, sandbox_id: str, fields: Json, handle: Api | None = None, key: str | None = None
     ) -> Any:
-        """Renews a sandbox once, at a host that knows how. Returns its lifetime, or None."""
-        url, api = f"sandboxes/{sandbox_id}", handle or self._api
+        """Renews a sandbox once. Returns its lifetime, or None."""
+        url, api = f"sandboxes/{sandbox_id}/renew", handle or self._api
         change = Change(key, fields, is_harmless=True)
-        for _ in range(len(self._api.endpoints)):
-            try:
-                renewal = await api.call("POST", f"{url}/renew", json=fields, change=change)
-                return renewal.get("lifetime")
-            except NotFoundError:
-                asked = self._api.endpoints[0]
-                # This raises if the sandbox is gone. Otherwise the host lacks the route.
-                await self._api.call("GET", url)
-                self._api.skip_endpoint(asked)
-        raise TidepoolError("hosts before 0.5 cannot renew a sandbox; upgrade them")
+        renewal = await api.call("POST", url, json=fields, change=change)
+        return renewal.get("lifetime")
 
     async def _keep_renewing(self, sandbox_id: str, lifetime: Json | None) -> None:
         while lifetime:

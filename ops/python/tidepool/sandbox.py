@@ -60,14 +60,6 @@ class AsyncSandbox:
         self.egress = AsyncEgress(self._api, self.id)
         self._url = f"sandboxes/{self.id}"
 
-    def __setstate__(self, state: Json) -> None:
-        # A pickle of release 0.6 has a plain `Api`.
-        if seen := state.pop("_seen", None):
-            AsyncSandbox.__init__(self, state["_api"], state)
-            self._api.seen.add(seen.all)
-            state = {name: state[name] for name in state.keys() - {"_api", "files", "egress"}}
-        vars(self).update(state)
-
     def __repr__(self) -> str:
         return f"<AsyncSandbox {self.name} ({self.id[:8]})>"
 

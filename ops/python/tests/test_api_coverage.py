@@ -23,7 +23,6 @@ PLACES = {
     "CreateSandbox": (
         Client.create,
         {
-            "accept_older": 'if_unrestorable="older" says the same',
             "annotation": OF_GATEWAYS,
             "main_key": "the handle of `start` tells the end of a command",
             "remove_after_main": "a `with` block or `ttl` removes a sandbox",

@@ -10,18 +10,16 @@ from tidepool.api import Api, parse_failure
 
 
 class ScriptedApi(Api):
-    """Refuses a request once for each reason, and shows the sandbox in the given states."""
+    """Refuses a request once for each reason."""
 
-    def __init__(self, reasons, states=()):
+    def __init__(self, reasons):
         super().__init__(["host"], retry_for=60)
         self.has_answered = True
-        self.reasons, self.states = list(reasons), list(states)
+        self.reasons = list(reasons)
 
     @asynccontextmanager
     async def open(self, method, path, **options):
-        if method == "GET":
-            yield httpx.Response(200, json={"state": self.states.pop(0)})
-        elif self.reasons:
+        if self.reasons:
             reason = self.reasons.pop(0)
             error = {"kind": "unavailable", "message": "no"} | (reason and {"reason": reason} or {})
             raise parse_failure(503, httpx.Response(503, json=error).content)
@@ -32,8 +30,8 @@ class ScriptedApi(Api):
         return await self.call("POST", "sandboxes/a/checkpoints", needs="a")
 
 
-async def test_passing_reasons_are_retried_without_asking_for_the_state():
-    api = ScriptedApi(["moved", "starting", "interrupted", "of_a_later_release"])
+async def test_passing_reasons_are_retried():
+    api = ScriptedApi(["moved", "starting", "interrupted", None, "of_a_later_release"])
     assert await api.checkpoint() == "done"
 
 
@@ -42,9 +40,3 @@ async def test_death_is_raised_at_once(reason):
     with pytest.raises(DeadSandboxError) as raised:
         await ScriptedApi([reason]).checkpoint()
     assert raised.value.reason == reason
-
-
-async def test_host_without_reasons_has_to_show_the_sandbox_dead_twice():
-    assert await ScriptedApi([None, None], ["dead", "starting"]).checkpoint() == "done"
-    with pytest.raises(DeadSandboxError):
-        await ScriptedApi([None, None], ["dead", "dead"]).checkpoint()

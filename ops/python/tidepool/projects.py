@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from .api import Api
-from .errors import InvalidError, NotFoundError, TidepoolError
+from .errors import InvalidError, TidepoolError
 from .records import Json
 from .text_files import read_text
 
@@ -21,6 +21,7 @@ OVERRIDE_NAMES = [
     f"{stem}.override.{end}" for stem in ["compose", "docker-compose"] for end in ["yml", "yaml"]
 ]
 IMPLIED_VARIABLES = {"COMPOSE_PROFILES", "COMPOSE_PROJECT_NAME", "HOME"}
+# Without this, a host of 0.8 leaves some fields of a project out.
 ALL_FIELDS = {"newer_fields": "true"}
 WORD = re.compile(r"\w+", re.ASCII)
 

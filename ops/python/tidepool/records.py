@@ -30,7 +30,7 @@ def parse_record(record: Callable[..., T], fields: Json) -> T:
 
 
 def detail(default: T) -> T:
-    """Declares a field that does not count in comparisons, as in the releases that lack it."""
+    """Declares a field that does not count in comparisons."""
     return field(default=default, kw_only=True, compare=False)
 
 

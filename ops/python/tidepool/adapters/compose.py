@@ -1,6 +1,6 @@
 """A Compose project with one plain service, which needs no group. `service.py` starts it.
 
-Such a service also runs in a microVM and on older hosts. A host reads the project.
+Such a service also runs in a microVM. A host reads the project.
 """
 
 import json

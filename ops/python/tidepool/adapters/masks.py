@@ -96,16 +96,9 @@ async def fetch_mask(sandbox: AsyncSandbox) -> None:
     try:
         # A scope of anyio cancels each further wait of its task.
         with anyio.move_on_after(LOOK_TIME_S, shield=True), suppress(TidepoolError):
-            if (await sandbox.describe()).mask is None and await keeps_masks(sandbox):
-                while (await sandbox.describe()).mask is None:
-                    await asyncio.sleep(LOOK_PAUSE_S)
+            while (await sandbox.describe()).mask is None:
+                await asyncio.sleep(LOOK_PAUSE_S)
             is_known = True
     finally:
         if not is_known:
             sandbox._api.seen.add([UNKNOWN_MASK])
-
-
-async def keeps_masks(sandbox: AsyncSandbox) -> bool:
-    """A host before 0.7 tells of incidents only in results."""
-    async with sandbox._api.base.open("GET", "openapi.json") as response:
-        return b"/v1/sandboxes/{sandbox}/mask" in await response.aread()

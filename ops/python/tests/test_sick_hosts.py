@@ -1,4 +1,4 @@
-"""The client's reaction to hosts that hang, are cut off or are full, against scripted hosts."""
+"""The client's reaction to hosts that hang, are cut off, full or old, against scripted hosts."""
 
 import asyncio
 import json
@@ -7,8 +7,18 @@ from contextlib import AsyncExitStack, suppress
 
 import pytest
 
-from tidepool import AsyncClient, MaskedError, UnavailableError, watchdog
+from tidepool import (
+    AsyncClient,
+    DeadSandboxError,
+    MaskedError,
+    TidepoolError,
+    UnavailableError,
+    __version__,
+    watchdog,
+)
 from tidepool.adapters import masks
+from tidepool.ports import PortForwarder
+from tidepool.releases import OLDEST_HOST
 
 HANGS = None
 SANDBOX = {"id": "a", "name": "a"}
@@ -18,9 +28,13 @@ ABSENT = 404, {"kind": "not_found", "message": "absent"}
 
 
 class ScriptedHost:
-    """`answer` gives a status and a body for the last word of a path, or `HANGS`."""
+    """`answer` gives a status and a body for the last word of a path, or `HANGS`.
 
-    def __init__(self, answer):
+    With a `version`, the host itself tells that at `/healthz`.
+    """
+
+    def __init__(self, answer, version=__version__):
+        self.version = version
         self.answer, self.asked, self.bodies, self.heads = answer, Counter(), [], []
 
     async def serve(self, reader, writer):
@@ -31,13 +45,18 @@ class ScriptedHost:
             word = head.split()[1].partition("?")[0].rpartition("/")[2]
             self.asked[word] += 1
             self.heads.append(head)
+            if word == "healthz" and self.version:
+                writer.write(f"HTTP/1.0 200 X\r\ntidepool-version: {self.version}\r\n\r\n".encode())
+                return writer.close()
             if asyncio.iscoroutine(answer := self.answer(word)):
                 answer = await answer
             if answer is HANGS:
                 await reader.read()
             else:
                 status, body = answer
-                writer.write(f"HTTP/1.0 {status} X\r\n\r\n{json.dumps(body)}\n".encode())
+                text = f"{json.dumps(body)}\n"
+                writer.write(f"HTTP/1.0 {status} X\r\nContent-Length: {len(text)}\r\n\r\n".encode())
+                writer.write(text.encode())
         writer.close()
 
 
@@ -150,6 +169,15 @@ async def test_removal_by_labels_tells_of_a_command_that_was_cancelled_without_a
     assert removal.startswith("delete") and "tidepool-waited" in masking
 
 
+async def test_tunnel_to_a_dead_sandbox_is_not_tried_again(connect):
+    dead = 503, {"kind": "unavailable", "message": "stopped", "reason": "dead"}
+    host = ScriptedHost(lambda word: dead if word == "80" else (200, SANDBOX))
+    sandbox = await (await connect(host, retry_for=1)).get("a")
+    with pytest.raises(DeadSandboxError):
+        await PortForwarder(sandbox._api, sandbox.id, 80)._open_tunnel()
+    assert host.asked["80"] == 1
+
+
 class ListRecord:
     incidents = ()
 
@@ -166,8 +194,7 @@ async def test_mask_that_no_look_brings_counts_until_a_later_look_or_for_good_on
 ):
     monkeypatch.setattr(masks, "LOOK_TIME_S", 1)
     info = dict(SANDBOX)
-    routes = {"paths": {"/v1/sandboxes/{sandbox}/mask": {}}}
-    client = await connect(ScriptedHost(lambda word: (200, info if word == "a" else routes)))
+    client = await connect(ScriptedHost(lambda _: (200, info)))
     sandbox, record = await client.get("a"), ListRecord()
     keeper = masks.MaskKeeper(record, error)
     with pytest.raises(error or OSError):
@@ -178,13 +205,6 @@ async def test_mask_that_no_look_brings_counts_until_a_later_look_or_for_good_on
     info["mask"] = []
     await keeper.look(sandbox, may_raise=False)
     assert bool(record.incidents) == bool(error)
-
-
-async def test_host_without_masks_leaves_no_doubt(connect):
-    client = await connect(ScriptedHost(lambda word: (200, SANDBOX if word == "a" else {})))
-    sandbox = await client.get("a")
-    await masks.MaskKeeper(None, MaskedError).look(sandbox)
-    assert not sandbox.masked
 
 
 @pytest.mark.parametrize("readiness", [HANGS, (200, "ok")], ids=["hung", "healthy"])
@@ -247,3 +267,42 @@ async def test_patient_client_counts_the_wait_of_a_refused_request(connect, retr
     refused, repeated = (head for head in host.heads if "rollback" in head)
     assert ("tidepool-counts-waits" in refused) == (retry_for == 200)
     assert "tidepool-waited" in repeated
+
+
+def script_document(document):
+    """Scripts a host whose responses have no version."""
+    return ScriptedHost(lambda word: document if word == "openapi.json" else (200, SANDBOX), None)
+
+
+@pytest.mark.parametrize(
+    ("document", "named"),
+    [((200, {"info": {"version": "0.7.0"}}), "0.7.0"), (ABSENT, "an older release")],
+)
+async def test_old_host_is_refused_before_it_gets_a_request(connect, document, named):
+    host = script_document(document)
+    with pytest.raises(TidepoolError, match=f"runs {named}, .* needs 0.8 or newer; upgrade"):
+        await (await connect(host)).create("image", egress={})
+    assert host.asked.keys() <= {"healthz", "openapi.json", "readyz"}
+
+
+@pytest.mark.parametrize("version", [None, __version__, "0.10.0"])
+async def test_host_is_asked_for_its_version_once_and_gets_the_clients(connect, version):
+    host = script_document((200, {"info": {"version": "0.8.0"}}))
+    host.version = version
+    client = await connect(host)
+    assert [(await client.get("a")).name for _ in range(2)] == ["a", "a"]
+    assert (host.asked["healthz"], host.asked["openapi.json"]) == (1, 0 if version else 1)
+    assert all(f"tidepool-version: {__version__}\r" in head for head in host.heads)
+
+
+@pytest.mark.parametrize("answer", [HANGS, UNAVAILABLE], ids=["hung", "cut-off"])
+async def test_host_that_cannot_tell_its_version_gets_no_request(connect, answer):
+    sick = ScriptedHost(lambda _: answer, None)
+    client = await connect(sick, ScriptedHost(lambda _: (200, SANDBOX)))
+    assert (await client.get("a")).name == "a"
+    assert not sick.asked["a"]
+
+
+def test_oldest_host_is_of_the_release_before_this_one():
+    major, minor = OLDEST_HOST
+    assert __version__.startswith(f"{major}.{minor + 1}.")

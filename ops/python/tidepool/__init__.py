@@ -8,6 +8,9 @@ Layers, from the top: `adapters`, `sync`, `client`, `builds`, `sandbox`, `volume
 then `watchdog`, `hosts`, `orphans` and `endpoints`. `sync` runs the async logic on a thread.
 """
 
+# It comes first, since `releases` imports it.
+__version__ = "0.9.0"
+
 from .client import AsyncClient
 from .commands import AsyncCommand
 from .egress import AsyncEgress, EgressPolicy, SecretInfo, TransactionInfo, WriteInfo
@@ -48,8 +51,6 @@ from .records import (
 from .sandbox import AsyncSandbox
 from .sync import Client, Command, Egress, Files, Sandbox, Volume
 from .volumes import AsyncVolume, VolumeEntry, VolumeInfo
-
-__version__ = "0.9.0"
 
 __all__ = [
     "AsyncClient",

@@ -23,6 +23,7 @@ from .holdups import Holdups, is_awaited
 from .hosts import Hosts
 from .orphans import Orphans
 from .owners import KnownOwners
+from .releases import VERSION_HEADER, check_host_version
 from .watchdog import PROBE_TIME_S, QUIET_TIME_S, SilentHostError, Watchdog, WatchedBody
 
 TRANSIENT_ERRORS = (httpx.TransportError, ssl.SSLError, UnavailableError)
@@ -104,6 +105,9 @@ class Api:
         """Sends a request once. The options are those of `httpx.Request`."""
         endpoint = self.endpoints[0]
         await self.hosts.learn_if_due()
+        if not endpoint.is_version_checked:
+            check_host_version(await self.watchdog.wait(endpoint, fetch_version(endpoint)))
+            endpoint.is_version_checked = True
         request = httpx.Request(method, f"{endpoint.url}/v1/{path}", **options)
         request.headers.update(change.list_headers() if change else {})
         async with aclosing(await self.watchdog.wait(endpoint, endpoint.send(request))) as response:
@@ -254,6 +258,21 @@ class Retry:
     def _has_sandbox_died(self, error: UnavailableError) -> bool:
         # The host restores a sandbox after lack of memory, but the command would kill it again.
         return bool(self._sandbox_id) and error.reason in ("dead", "out_of_memory")
+
+
+async def fetch_version(endpoint: Endpoint) -> str | None:
+    """A host of 0.8 tells its version only in the API's document."""
+    for path in ["healthz", "v1/openapi.json"]:
+        request = httpx.Request("GET", f"{endpoint.url}/{path}")
+        async with aclosing(await endpoint.send(request)) as response:
+            await response.aread()
+        if VERSION_HEADER in response.headers:
+            return response.headers[VERSION_HEADER]
+    if response.status_code == httpx.codes.NOT_FOUND:
+        return None
+    if response.is_error:
+        raise parse_failure(response.status_code, response.content)
+    return str(response.json()["info"]["version"])
 
 
 def is_cancelled() -> bool:

@@ -14,6 +14,7 @@ from pathlib import Path
 import httpx
 
 from .errors import InvalidError
+from .releases import OWN_VERSION
 from .tokens import check_token, trust_authority
 
 DEFAULT_SOCKET = "/run/tidepool/host.sock"
@@ -37,7 +38,8 @@ class Endpoint:
         self.address = address
         self.arguments = (address, identity.absolute(), token)
         """Another process makes the same endpoint from these."""
-        self.headers = {"Tidepool-Token": token} if token else {}
+        self.headers = OWN_VERSION | ({"Tidepool-Token": token} if token else {})
+        self.is_version_checked = False
         self._token = token
         self.tls: ssl.SSLContext | None = None
         if not address.startswith("/"):

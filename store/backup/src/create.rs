@@ -274,13 +274,8 @@ impl Copier<'_> {
 
     async fn copy_rows(&mut self, sandbox: Option<SandboxId>) -> Result<Vec<SavedRow>> {
         let store = &self.source.store;
-        let listed = match store.read_rows(sandbox, "", false).await {
-            // A store node of a release without rows does not know the request.
-            Err(e) if e.kind() == tidepool_proto::ErrorKind::Invalid => Vec::new(),
-            listed => listed?,
-        };
         let mut saved = Vec::new();
-        for listed in listed {
+        for listed in store.read_rows(sandbox, "", false).await? {
             if !listed.key.starts_with(READ_LIST_ROWS)
                 && let Some(row) = store.read_row(sandbox, &listed.key).await?
             {

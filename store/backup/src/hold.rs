@@ -36,7 +36,7 @@ pub(crate) async fn hold_during<T>(
     copied
 }
 
-/// A failure only risks another try of the copy. Nodes of older releases know no holds.
+/// A failure only risks another try of the copy.
 async fn send_holds(store: &Client, holds: &[([u8; 16], &[ChunkName])]) {
     for (token, roots) in holds {
         if let Err(e) = store.hold_chunks(*token, roots).await {

@@ -1,6 +1,5 @@
 //! Errors of calls.
 
-use tidepool_proto::texts::read_store_refusal;
 use tidepool_proto::wire::WireError;
 use tidepool_proto::{ErrorKind, RefusalReason};
 
@@ -62,9 +61,9 @@ impl ClientError {
         self.reason
     }
 
-    /// Takes the number of a reason from the wire. Older nodes send only the text.
+    /// Takes the number of a reason from the wire.
     pub(crate) fn with_reason(mut self, number: u32) -> Self {
-        self.reason = RefusalReason::decode(number).or(read_store_refusal(self.kind, &self.text));
+        self.reason = RefusalReason::decode(number);
         self
     }
 

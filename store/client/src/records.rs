@@ -147,7 +147,7 @@ fn checkpoint_id(bytes: &Bytes) -> Result<Option<CheckpointId>, WireError> {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ExpiryFacts {
-    /// `None` while nothing can expire, because the clocks do not agree or an upgrade is under way.
+    /// `None` while nothing can expire, because the clocks do not agree.
     pub time: Option<AgreedTime>,
     pub changes: RuleChanges,
     /// The images that only sealed records name.

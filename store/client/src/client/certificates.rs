@@ -1,6 +1,5 @@
 //! Certificates: this client's own, the issued ones, and the revoked ones.
 
-use tidepool_proto::ErrorKind;
 use tidepool_proto::certificates::{
     IssuedCertificate, ListCertificates, ListRevocations, RenewCertificate, RevokeCertificate,
     Serial,
@@ -56,12 +55,8 @@ impl Client {
     pub async fn revocations(&self, known: usize) -> Result<Vec<Serial>, ClientError> {
         let known = known as u64;
         let op = request::Op::ListRevocations(ListRevocations { known });
-        match self.call_for_record(op).await {
-            Ok(bytes) => Ok(bytes.as_chunks().0.iter().copied().map(Serial).collect()),
-            // A cluster with a node of an older release has revoked nothing.
-            Err(e) if e.kind() == ErrorKind::Invalid => Ok(Vec::new()),
-            Err(e) => Err(e),
-        }
+        let bytes = self.call_for_record(op).await?;
+        Ok(bytes.as_chunks().0.iter().copied().map(Serial).collect())
     }
 
     async fn call_for_certificates(

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::wire::{self, request};
-use tidepool_proto::{ChunkName, ErrorKind, GcRound};
+use tidepool_proto::{ChunkName, GcRound};
 
 use super::Client;
 use super::requests::none_if_not_found;
@@ -95,17 +95,7 @@ impl Client {
                 after: out.last().map(|(name, _)| name.clone()).unwrap_or_default(),
                 limit: u32::try_from(limit - out.len()).unwrap_or(u32::MAX),
             });
-            let page = match self.call_for_page(op).await {
-                // A node before 0.7 lists only all images.
-                Err(e) if e.kind() == ErrorKind::Invalid => {
-                    let all = self.images().await?.into_iter();
-                    return Ok(all
-                        .filter(|(n, _)| n.starts_with(prefix))
-                        .take(limit)
-                        .collect());
-                }
-                page => page?,
-            };
+            let page = self.call_for_page(op).await?;
             let is_last = !page.more || page.items.is_empty();
             for item in page.items {
                 let name = String::from_utf8(item.key.to_vec())

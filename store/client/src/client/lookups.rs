@@ -40,8 +40,7 @@ impl Client {
             .collect())
     }
 
-    /// Reads the changes since a cursor, which is empty at first. A node before 0.7 fails as
-    /// invalid, also for the next two calls.
+    /// Reads the changes since a cursor, which is empty at first.
     pub async fn read_sandbox_changes(
         &self,
         group: GroupId,

@@ -32,13 +32,9 @@ pub(super) fn unique_names(names: &[ChunkName]) -> Vec<ChunkName> {
 }
 
 impl Client {
-    /// Asks a question whose response is a record, empty for no. A node that does not know the
-    /// question says no.
+    /// Asks a question whose response is a record, empty for no.
     pub(super) async fn call_for_flag(&self, op: request::Op) -> Result<bool, ClientError> {
-        match self.call_for_record(op).await {
-            Err(e) if e.kind() == ErrorKind::Invalid => Ok(false),
-            record => Ok(!record?.is_empty()),
-        }
+        Ok(!self.call_for_record(op).await?.is_empty())
     }
 
     pub(super) async fn call_for_ack(&self, op: request::Op) -> Result<(), ClientError> {

@@ -115,7 +115,7 @@ impl Client {
     }
 
     /// Like [`Client::remove_checkpoints`]. With `turns` from the same record as `changes`, later
-    /// turns are no conflict, unless the store has nodes of an older release.
+    /// turns are no conflict.
     pub async fn remove_checkpoints_beside_turns(
         &self,
         sandbox: SandboxId,

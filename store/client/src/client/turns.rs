@@ -68,8 +68,7 @@ impl Client {
         ))
     }
 
-    /// Returns whether the store lacks a chunk of a checkpoint's files or processes. A node of a
-    /// release that cannot tell counts as having all.
+    /// Returns whether the store lacks a chunk of a checkpoint's files or processes.
     pub async fn is_broken(
         &self,
         sandbox: SandboxId,

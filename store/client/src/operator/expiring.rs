@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::UNIX_EPOCH;
 
-use tidepool_proto::ErrorKind;
 use tidepool_proto::api::retention::{ExpiryPreview, RuleList, RuleQuery};
 use tidepool_proto::api::space::UsageKind;
 use tidepool_proto::api::unqualify_image_name;
@@ -65,11 +64,7 @@ pub(super) async fn list_expiring(
     if rules.find_longest_whole_time() == 0 {
         return Ok(Vec::new());
     }
-    let mut facts = match store.read_expiry_facts().await {
-        // The store is of a release without an agreed time.
-        Err(e) if e.kind() == ErrorKind::Invalid => ExpiryFacts::default(),
-        facts => facts?,
-    };
+    let mut facts = store.read_expiry_facts().await?;
     facts.changes.add(present, rules);
     let time = facts.time.clone().unwrap_or_else(|| AgreedTime {
         earliest_ms: UNIX_EPOCH.elapsed().map_or(0, |d| d.as_millis() as u64),

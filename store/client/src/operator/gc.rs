@@ -83,10 +83,5 @@ fn parse_report(bytes: &[u8]) -> Result<GcReport> {
 
 /// Returns the bytes that the last collection has found in use.
 pub async fn read_usage(store: &Client) -> Result<StoreUsage> {
-    store.read_usage().await.map_err(|e| match e.kind() {
-        ErrorKind::Invalid => {
-            super::invalid("the store's release cannot measure; upgrade its nodes")
-        }
-        _ => e,
-    })
+    store.read_usage().await
 }

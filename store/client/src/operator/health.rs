@@ -7,18 +7,17 @@ use tidepool_proto::api::certificates::{CertificateInfo, CertificateState};
 use tidepool_proto::api::health::{Condition, ConditionKind};
 use tidepool_proto::api::store::{BrokenSandbox, UpkeepReport, UpkeepStatus};
 use tidepool_proto::certificates::SPOT_TOKEN_NAME;
-use tidepool_proto::cluster::{FeaturesRequest, NodeState, Topology};
+use tidepool_proto::cluster::{NodeState, Topology};
 use tidepool_proto::features::describe_release;
 use tidepool_proto::hosts::{Host, HostState};
-use tidepool_proto::wire::request;
-use tidepool_proto::{DomainId, ErrorKind, NodeId, SandboxId};
+use tidepool_proto::{DomainId, SandboxId};
 pub use tidepool_store_state_machine::agreed_time::TOLERANCE_MS;
 use tokio::time::timeout;
 
 use super::certificates::list_certificates;
 use super::redundancy::describe_dangers;
 use crate::client::Client;
-use crate::futures::{BoxFuture, join_all};
+use crate::futures::BoxFuture;
 
 /// The limit of each question. A store without a majority must not delay the news of that.
 const TIME_LIMIT: Duration = Duration::from_secs(3);
@@ -89,20 +88,13 @@ async fn survey_nodes(store: &Client) -> StoreSurvey {
         return StoreSurvey::default();
     };
     let upkeep = timeout(TIME_LIMIT, store.survey_upkeep());
-    let (upkeep, mut conditions, oldest) = tokio::join!(
-        upkeep,
-        find_dangers(store, &topology),
-        find_oldest_nodes(store, &topology)
-    );
+    let (upkeep, mut conditions) = tokio::join!(upkeep, find_dangers(store, &topology));
     let report: Option<UpkeepReport> = upkeep.ok().and_then(Result::ok).flatten();
-    let unreported = describe_unreported(&topology, report.as_ref(), &oldest, &conditions);
+    let unreported = describe_unreported(&topology, report.as_ref(), &conditions);
     conditions.extend(unreported);
     let own = describe_release();
-    let oldest = oldest
-        .into_iter()
-        .map(|id| (id.0, "an older release".to_owned()));
     let reported = report.iter().flat_map(|report| report.releases.clone());
-    for (node, release) in oldest.chain(reported).filter(|(_, of)| *of != own) {
+    for (node, release) in reported.filter(|(_, of)| *of != own) {
         let subject = format!("store node {node}");
         let message = format!("{subject} runs {release}, and others run {own}");
         conditions.push(ConditionKind::MixedVersions.raise(subject, message, UPGRADE_REMEDY));
@@ -116,17 +108,15 @@ async fn survey_nodes(store: &Client) -> StoreSurvey {
     }
 }
 
-/// Describes the nodes that have sent no report, unless they are too old for one, or `known` tells.
+/// Describes the nodes that have sent no report, unless `known` has a condition for them.
 fn describe_unreported(
     topology: &Topology,
     report: Option<&UpkeepReport>,
-    oldest: &[NodeId],
     known: &[Condition],
 ) -> Vec<Condition> {
     let describe = |id: u64| {
         let subject = format!("store node {id}");
         let is_known = report.is_some_and(|report| report.releases.contains_key(&id))
-            || oldest.contains(&NodeId(id))
             || known.iter().any(|condition| condition.subject == subject);
         let message = format!("{subject} sends no report, so its disk and its data are unknown");
         let remedy = "if that lasts, read the node's log";
@@ -144,18 +134,6 @@ async fn find_dangers(store: &Client, topology: &Topology) -> Vec<Condition> {
     let copies = timeout(TIME_LIMIT, store.count_copies());
     let (silent, copies) = tokio::join!(store.find_silent_nodes(topology), copies);
     describe_dangers(topology, &silent, copies.ok().and_then(Result::ok))
-}
-
-/// Finds the nodes of releases that cannot name themselves.
-async fn find_oldest_nodes(store: &Client, topology: &Topology) -> Vec<NodeId> {
-    let ask = |node: NodeId| async move {
-        let asked = store.call_node(node, request::Op::Features(FeaturesRequest {}));
-        let error = timeout(TIME_LIMIT / 2, asked).await.ok()?.err()?;
-        (error.kind() == ErrorKind::Invalid).then_some(node)
-    };
-    let nodes: Vec<NodeId> = topology.nodes.iter().map(|node| NodeId(node.id)).collect();
-    let oldest = join_all(nodes.into_iter().map(ask).collect()).await;
-    oldest.into_iter().flatten().collect()
 }
 
 fn describe_broken(sandbox: &BrokenSandbox) -> Condition {
@@ -245,8 +223,8 @@ mod tests {
             ..UpkeepReport::default()
         };
         let silent = [ConditionKind::NodeSilent.raise("store node 2", "", "")];
-        let found = describe_unreported(&topology, Some(&report), &[NodeId(3)], &silent);
+        let found = describe_unreported(&topology, Some(&report), &silent);
         let subjects: Vec<_> = found.iter().map(|found| &found.subject).collect();
-        assert_eq!(subjects, ["store node 4"]);
+        assert_eq!(subjects, ["store node 3", "store node 4"]);
     }
 }

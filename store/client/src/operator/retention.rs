@@ -1,10 +1,7 @@
 //! The inputs of retention: its rules, the labels of sandboxes, and checkpoints kept on request.
 
 use tidepool_proto::api::retention::*;
-use tidepool_proto::features::Feature;
-use tidepool_proto::hosts::{Host, HostState};
 use tidepool_proto::labels::Labels;
-use tidepool_proto::needs;
 use tidepool_proto::teams::is_team_name;
 use tidepool_proto::turn::TurnRecord;
 use tidepool_proto::{CheckpointId, ErrorKind, SandboxId, TurnNo};
@@ -33,39 +30,11 @@ pub async fn list_rules(store: &Client) -> Result<RuleList> {
 pub async fn set_rule(store: &Client, request: &SetRule) -> Result<RuleList> {
     let mut all = change_rules(store, request).await?;
     drop_rules_of_deleted_sandboxes(store, &mut all).await?;
-    // An old node would propose these rules unchecked, and refuse them while new nodes apply them.
-    if request.auto {
-        require_feature(store, Feature::Expiry, "automatic rules").await?;
-    }
-    if request.expire.has_idle_times() {
-        let rules = "rules for sleeping sandboxes, snapshots and templates";
-        require_feature(store, Feature::IdleExpiry, rules).await?;
-    }
-    if request.expire.snapshots_ms > 0 || request.expire.templates_ms > 0 {
-        require_noted_uses(store).await?;
-    }
-    if request.team.is_some() && !request.clear {
-        require_feature(store, Feature::TeamRules, "rules for a team").await?;
-    }
     if all.rules.len() > MAX_RULES {
         return Err(invalid(format!("a store has at most {MAX_RULES} rules")));
     }
     store.set_retention_rules(all.encode()).await?;
     list_rules(store).await
-}
-
-/// Fails while a host runs that would use snapshots and templates without noting that.
-async fn require_noted_uses(store: &Client) -> Result<()> {
-    let (need, hosts) = ([needs::WATCH.into()], store.hosts().await?);
-    let is_old = |host: &&Host| {
-        HostState::of(host.state).is_some_and(HostState::has_lease) && !host.meets(&need)
-    };
-    hosts.iter().find(is_old).map_or(Ok(()), |host| {
-        Err(invalid(format!(
-            "snapshots and templates can expire only once all hosts are upgraded, and {} is not",
-            host.name
-        )))
-    })
 }
 
 /// Nobody can name such a rule any more, and it would count against [`MAX_RULES`] for ever.
@@ -145,21 +114,6 @@ pub fn check_automation(request: &SetRule) -> Result<()> {
         return Err(invalid(text));
     }
     Ok(())
-}
-
-/// Fails unless all nodes know a kind of rules. Nodes that have just started need a moment.
-async fn require_feature(store: &Client, feature: Feature, rules: &str) -> Result<()> {
-    for _ in 0..30 {
-        if store.has_feature(feature).await? {
-            return Ok(());
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    }
-    let text = format!(
-        "{rules} need every store node to be upgraded, and to have responded once since; see \
-         `tidepool node list`"
-    );
-    Err(ClientError::new(ErrorKind::Conflict, text))
 }
 
 /// Gives a new sandbox its labels.

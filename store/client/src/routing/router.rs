@@ -449,7 +449,6 @@ impl Router {
                         self.nodes.mark_unreachable(addr);
                     }
                 }
-                // An older node does not know this request; its cluster has no other nodes.
                 Ok(Ok(_) | Err(AttemptError::Final(_))) => break,
                 // Or the next request would spend its time on the same dead addresses.
                 _ if self.pool.rtt(addr).is_none() => self.nodes.mark_unreachable(addr),

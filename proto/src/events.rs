@@ -23,7 +23,6 @@ pub const MAX_TERM: usize = 64;
 /// A claim of a cursor lasts so long.
 pub const CLAIM_MS: u64 = 30_000;
 const MAX_EVENT_BYTES: usize = 16 << 10;
-/// Releases before 0.4 take 4. Only events of teams have more, and teams need the feature `Rows`.
 const MAX_SUBJECTS: usize = 5;
 
 /// Returns whether `kind` is the `wanted` kind or belongs to that group. An empty one wants all.

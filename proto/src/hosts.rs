@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::HostId;
 use crate::cpu::list_cpu_misfits;
 use crate::manifest::Compat;
-use crate::needs::{NO_SANDBOXES, OWN_ID, PLACEMENT};
+use crate::needs::{NO_SANDBOXES, OWN_ID, OWN_SIZE};
 
 pub use crate::messages::{
     AssignSandbox, Assignment, AssignmentInfo, AssignmentNews, AssignmentRequest, ChangeHost, Host,
@@ -112,7 +112,7 @@ impl HostProfile {
 }
 
 impl Host {
-    /// Lists its features. A host of a release before 0.4 has none.
+    /// Lists its features. A record that a release before 0.4 stored has none.
     pub fn features(&self) -> &[String] {
         self.profile
             .as_ref()
@@ -140,12 +140,13 @@ impl Host {
     /// record with its id, while that has a lease. `docs/design/113-clones.md` has the reasons.
     pub fn is_rival_of(&self, holder: &Self) -> bool {
         let read_ip = |host: &Self| host.addr.parse().ok().map(|addr: SocketAddr| addr.ip());
+        // The run in a record that a release before 0.7 stored names no machine.
         let is_upgrade = !holder.has_feature(OWN_ID)
             && (holder.is_restarting() || read_ip(holder) == read_ip(self));
         let is_same_machine = self.run.get(..MACHINE_BYTES) == holder.run.get(..MACHINE_BYTES)
             || self.addr == holder.addr;
         let has_lease = HostState::of(holder.state).is_some_and(HostState::has_lease);
-        has_lease && self.has_feature(OWN_ID) && !is_same_machine && !is_upgrade
+        has_lease && !is_same_machine && !is_upgrade
     }
 
     fn has_feature(&self, name: &str) -> bool {
@@ -157,9 +158,9 @@ impl Host {
         needs.iter().all(|need| self.features().contains(need))
     }
 
-    /// Returns whether it reports its load, and moves its sandboxes by itself while it is draining.
-    pub fn knows_placement(&self) -> bool {
-        self.has_feature(PLACEMENT)
+    /// Returns whether it has a feature that hosts before 0.8 lack.
+    pub fn has_feature_of_0_8(&self) -> bool {
+        self.has_feature(OWN_SIZE)
     }
 }
 
@@ -223,7 +224,7 @@ mod tests {
         let restarted = build(1, 2, "10.0.0.2:1", &[OWN_ID]);
         let rebooted = build(2, 2, "10.0.0.1:1", &[OWN_ID]);
         let mut older = build(3, 3, "10.0.0.1:2", &[]);
-        for host in [&restarted, &rebooted, &older] {
+        for host in [&restarted, &rebooted] {
             assert!(!host.is_rival_of(&holder));
         }
         assert!(clone.is_rival_of(&older) && !rebooted.is_rival_of(&older));

@@ -113,7 +113,7 @@ pub fn choose_start_slots(cpus: u32) -> u32 {
 }
 
 impl HostLoad {
-    /// Returns the starts that its host runs at a time, whatever the release of that host.
+    /// Returns the starts that its host runs at a time, within the bounds of a valid report.
     pub fn count_start_slots(&self) -> u32 {
         self.start_slots.clamp(MIN_START_SLOTS, MAX_START_SLOTS)
     }

@@ -4,7 +4,7 @@
 //!
 //! No wording here may change. A new fact of a turn becomes a [`crate::turn_notes::TurnNote`].
 
-use crate::error::{ErrorKind, ErrorReason, RefusalReason};
+use crate::error::ErrorReason;
 use crate::hosts::{Assignment, HostState};
 use crate::turn::Evidence;
 
@@ -104,17 +104,10 @@ impl Assignment {
     }
 }
 
-/// Finds the reason in a refusal of a store node before release 0.6.
-pub fn read_store_refusal(kind: ErrorKind, text: &str) -> Option<RefusalReason> {
-    match kind {
-        ErrorKind::Conflict if text.contains("another sandbox has the name") => {
-            Some(RefusalReason::NameTaken)
-        }
-        ErrorKind::Conflict if text.ends_with("takes no sandboxes") => {
-            Some(RefusalReason::HostClosed)
-        }
-        _ => None,
-    }
+/// Finds the version in the text with which a store node up to 0.8 refuses to tell it to a peer.
+pub fn read_node_version(refusal: &str) -> Option<&str> {
+    let rest = refusal.strip_prefix("store node ")?;
+    rest.strip_suffix(" does not know this query; upgrade the node")
 }
 
 /// Finds the reason in the text with which init or its file tool has refused a request as invalid.
@@ -125,26 +118,5 @@ pub fn read_init_refusal(text: &str) -> ErrorReason {
         ErrorReason::UnknownUser
     } else {
         ErrorReason::Other
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn refusals_of_release_0_5_get_their_reasons() {
-        let read = |text| read_store_refusal(ErrorKind::Conflict, text);
-        assert_eq!(
-            read("another sandbox has the name a"),
-            Some(RefusalReason::NameTaken)
-        );
-        let closed = "host 1f is draining and takes no sandboxes";
-        assert_eq!(read(closed), Some(RefusalReason::HostClosed));
-        assert_eq!(
-            read("other sandboxes named a are being created; retry"),
-            None
-        );
-        assert_eq!(read_store_refusal(ErrorKind::Failed, closed), None);
     }
 }

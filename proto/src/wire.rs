@@ -71,6 +71,13 @@ pub enum WireError {
     /// The bytes are not a message of this protocol.
     #[error("not a message of this protocol: {0}")]
     Message(String),
+    /// A field has more items than it may.
+    #[error("{len} {items}; the limit is {limit}")]
+    TooMany {
+        items: &'static str,
+        len: usize,
+        limit: usize,
+    },
     /// A field is invalid.
     #[error("{0}")]
     Field(&'static str),

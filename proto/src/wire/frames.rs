@@ -127,7 +127,11 @@ pub fn split_names(bytes: &[u8]) -> Result<Vec<ChunkName>, WireError> {
         ));
     }
     if names.len() > MAX_NAMES {
-        return Err(WireError::Field("too many names in one request"));
+        return Err(WireError::TooMany {
+            items: "names in one request",
+            len: names.len(),
+            limit: MAX_NAMES,
+        });
     }
     Ok(names.iter().map(|n| ChunkName(*n)).collect())
 }
@@ -159,7 +163,11 @@ pub fn split_bodies(lens: &[u8], mut all: Bytes) -> Result<Vec<Bytes>, WireError
         ));
     }
     if lens.len() > MAX_NAMES {
-        return Err(WireError::Field("too many bodies in one message"));
+        return Err(WireError::TooMany {
+            items: "bodies in one message",
+            len: lens.len(),
+            limit: MAX_NAMES,
+        });
     }
     let mut bodies = Vec::with_capacity(lens.len());
     for len in lens {

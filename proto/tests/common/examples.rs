@@ -8,7 +8,7 @@ use prost::Message;
 use prost::encoding::{WireType, decode_key, encode_key};
 
 /// Fields that are newer than some examples. Those must read them as unset.
-const UNSET_FIELDS: [&str; 18] = [
+const UNSET_FIELDS: [&str; 19] = [
     ", restart_s: 0, forget_after_s: 0",
     ", connected: []",
     ", features: []",
@@ -26,6 +26,7 @@ const UNSET_FIELDS: [&str; 18] = [
     ", is_failing: false",
     ", start_slots: 0",
     ", owners: []",
+    ", version: \"\"",
     ", lens: b\"\"",
 ];
 

@@ -36,7 +36,8 @@ impl CertificateFacts {
         // DER leaves out leading zeros.
         let digits = certificate.raw_serial();
         let zeros = Serial::LEN.checked_sub(digits.len());
-        let zeros = zeros.ok_or_else(|| invalid("its serial number is too long"))?;
+        let zeros = zeros
+            .ok_or_else(|| invalid(format!("its serial number has over {} bytes", Serial::LEN)))?;
         let mut serial = Serial([0; Serial::LEN]);
         serial.0[zeros..].copy_from_slice(digits);
         let names = certificate.subject_alternative_name().map_err(invalid)?;

@@ -7,7 +7,6 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tidepool_basics::tasks;
 use tidepool_proto::cluster::NodeInfo;
-use tidepool_proto::features::Feature;
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{DomainId, ErrorKind, GcRound, GroupId, NodeId};
 use tidepool_store_client::Client;
@@ -22,6 +21,7 @@ use crate::maintenance::free_space::FreeSpace;
 use crate::membership::host_news::HostNews;
 use crate::membership::moved_nodes::MovedNodes;
 use crate::membership::pki::Pki;
+use crate::membership::releases::ReleaseGate;
 use crate::named_images::NamedImages;
 use crate::replication::driver::{DriverError, DriverHandle, await_reply};
 use crate::replication::peers::Peers;
@@ -43,9 +43,8 @@ pub(crate) struct NodeContext {
     /// The members at the time when this node joined.
     pub(crate) seeds: Vec<NodeInfo>,
     pub(crate) pki: Pki,
-    pub(crate) features: AgreedFeatures,
-    /// This node has a time after which it replaces dead nodes.
-    pub(crate) mends: bool,
+    pub(crate) features: Arc<AgreedFeatures>,
+    pub(crate) release_gate: Arc<ReleaseGate>,
     pub(crate) revocations: Revocations,
     pub(crate) db: Db,
     pub(crate) bodies: LocalBodies,
@@ -238,7 +237,7 @@ impl NodeContext {
         group: GroupId,
         mut command: Command,
     ) -> Result<Reply, RequestError> {
-        if command.writes_age() && self.features.is_agreed(Feature::LastUse) {
+        if command.writes_age() {
             command = command.stamp(self.time.read_stamp_ms());
         }
         Ok(await_reply(self.driver.propose(group, command)).await?)

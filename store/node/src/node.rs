@@ -38,6 +38,7 @@ use crate::membership::identity::Identity;
 use crate::membership::issued::{self, CertificateOrder};
 use crate::membership::member::{self, NodeProfile};
 use crate::membership::pki::Pki;
+use crate::membership::releases::{ReleaseGate, wait_for_old_majority};
 use crate::membership::renewal::{HostIssuer, Renewal, peer_tls_config};
 use crate::membership::{cluster, discovery, features, join, removal, supervisor};
 use crate::monitor::NodeMonitor;
@@ -152,7 +153,7 @@ impl Node {
             seeds: data.seeds,
             pki: data.pki,
             features: data.features,
-            mends: cfg.upkeep.replace_node_after.is_some(),
+            release_gate: replication.release_gate,
             revocations: Default::default(),
             db: data.db,
             bodies: replication.bodies,
@@ -295,12 +296,18 @@ impl Node {
         self.context.stats()
     }
 
-    /// Waits until the node stops by itself, and returns the reason.
+    /// Waits until the node stops by itself or has to be stopped, and returns the reason.
     pub async fn failed(&self) -> StoreError {
         let mut failure = self.failure.clone();
-        let why = match failure.wait_for(Option::is_some).await {
-            Ok(why) => why.clone().unwrap_or_default(),
-            Err(_) => "the driver's thread ended".to_owned(),
+        let of_driver = async {
+            match failure.wait_for(Option::is_some).await {
+                Ok(why) => why.clone().unwrap_or_default(),
+                Err(_) => "the driver's thread ended".to_owned(),
+            }
+        };
+        let why = tokio::select! {
+            why = of_driver => why,
+            why = wait_for_old_majority(&self.context) => why,
         };
         StoreError::Stopped(why)
     }
@@ -354,7 +361,7 @@ struct DataDir {
     identity: Identity,
     shard_map: SharedShardMap,
     pki: Pki,
-    features: AgreedFeatures,
+    features: Arc<AgreedFeatures>,
     db: Db,
     seeds: Vec<NodeInfo>,
 }
@@ -379,7 +386,7 @@ impl DataDir {
             identity,
             shard_map: shard_map.map_err(|e| StoreError::Damaged(e.to_string()))?,
             pki,
-            features: AgreedFeatures::load(dir)?,
+            features: Arc::new(AgreedFeatures::load(dir)?),
             db,
             seeds: cluster::load_seeds(dir)?,
         })
@@ -474,6 +481,7 @@ struct Replication {
     bodies: LocalBodies,
     driver: DriverHandle,
     peers: Peers,
+    release_gate: Arc<ReleaseGate>,
     space: Arc<FreeSpace>,
     counters: Arc<Counters>,
     threads: Vec<JoinHandle<()>>,
@@ -504,7 +512,9 @@ impl Replication {
             damaged: storage.damaged.clone(),
         };
         let pushes = Arc::new(IncomingPushes::default());
+        let release_gate = Arc::new(ReleaseGate::new(data.identity.node, data.features.clone()));
         let inbox = Arc::new(PeerInbox {
+            release_gate: release_gate.clone(),
             db: data.db.clone(),
             shard_map: data.shard_map.clone(),
             bodies: bodies.clone(),
@@ -530,6 +540,7 @@ impl Replication {
             bodies,
             driver,
             peers,
+            release_gate,
             space,
             counters,
             threads: vec![driver_thread, writer_thread],

@@ -235,7 +235,12 @@ impl Server {
         let len = frame::read_len(recv).await?;
         // The holder of a join token needs only short requests.
         if caller.role == Role::Join && len > frame::HEAD {
-            return Err(WireError::Field("a request to join is short").into());
+            return Err(WireError::TooMany {
+                items: "bytes in a request to join",
+                len: len,
+                limit: frame::HEAD,
+            }
+            .into());
         }
         frame::read_reserved_body(recv, len, self.request_memory.reserve(share, len)).await
     }

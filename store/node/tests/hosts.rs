@@ -2,7 +2,13 @@
 
 use std::time::Duration;
 
-use tidepool_proto::hosts::{Assignment, Host, HostState, Lease};
+use tidepool_proto::hosts::{
+    Assignment, Host, HostProfile, HostState, Lease, RegisterHost, RenewLease,
+};
+use tidepool_proto::needs::OWN_SIZE;
+use tidepool_proto::placement::HostLoad;
+use tidepool_proto::release::VERSION;
+use tidepool_proto::wire::request::Op;
 use tidepool_proto::{ErrorKind, HostId, HostRun};
 use tidepool_store_client::Client;
 
@@ -22,7 +28,8 @@ fn host(id: u8, run: u8) -> Host {
 
 /// Renews the lease of `host(id, id)`. Passing 0 as the last seen list asks for all assignments.
 async fn renew(client: &Client, id: u8) -> Lease {
-    let lease = client.renew_lease(HostId([id; 16]), HostRun([id; 16]), 0);
+    let load = Some(HostLoad::default());
+    let lease = client.renew_with_load(HostId([id; 16]), HostRun([id; 16]), 0, load);
     lease.await.unwrap()
 }
 
@@ -75,23 +82,18 @@ async fn sandbox_of_a_draining_host_waits_until_the_host_has_left_it() {
     }
     let sandbox = sandbox_id(9);
     let old = HostId([1; 16]);
-    client
-        .assign_sandbox(sandbox, old, "created", true)
-        .await
-        .unwrap();
+    let created = client.assign_sandbox(sandbox, old, "created", true).await;
+    let created = created.unwrap().assignment.unwrap();
     operator
         .change_host(old, HostState::Draining)
         .await
         .unwrap();
 
-    // The draining host keeps its lease, however long the store takes.
-    let given = loop {
-        renew(&client, 1).await;
-        if let Some(given) = renew(&client, 2).await.assignments.pop() {
-            break given;
-        }
-        tokio::time::sleep(RENEWAL).await;
-    };
+    // The draining host learns of its drain, and gives the sandbox away itself.
+    assert!(renew(&client, 1).await.is_draining);
+    let moved = client.reassign_sandbox(&created, vec![2; 16].into(), "drained");
+    moved.await.unwrap();
+    let given = wait_for_assignment(&client, 2).await;
     assert_eq!(given.leaving, vec![1; 16]);
     let seen_by_old = renew(&client, 1).await.assignments;
     assert_eq!(seen_by_old, std::slice::from_ref(&given));
@@ -152,5 +154,50 @@ async fn watching_host_expects_the_sandbox_of_a_silent_one_and_then_learns_of_it
     };
     let (expected, given) = tokio::join!(watch, wait_for_assignment(&client, 2));
     assert_eq!(expected, [given.sandbox]);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn host_before_0_8_gets_no_lease_and_is_told_to_upgrade() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    let client = client(&node).await;
+    let register = |id: u8, feature: &str| {
+        let profile = Some(HostProfile {
+            features: vec![feature.into()],
+            ..HostProfile::default()
+        });
+        client.call(Op::RegisterHost(RegisterHost {
+            host: Some(Host {
+                profile,
+                ..host(id, id)
+            }),
+            version: String::new(),
+        }))
+    };
+    let renew_without_version = |id: u8| {
+        client.call(Op::RenewLease(RenewLease {
+            host: vec![id; 16].into(),
+            run: vec![id; 16].into(),
+            ..RenewLease::default()
+        }))
+    };
+    let refusal = register(1, "tidepool.reservations").await.unwrap_err();
+    let text = format!(
+        "host host-1 runs a release before 0.8, and the store runs {VERSION}, which needs 0.8 or \
+         newer; upgrade the host"
+    );
+    assert_eq!(refusal.kind(), ErrorKind::Conflict);
+    assert_eq!(refusal.to_string(), text);
+    assert_eq!(client.hosts().await.unwrap(), []);
+
+    register(2, OWN_SIZE).await.unwrap();
+    renew_without_version(2).await.unwrap();
+
+    // This record has no features, like one from an old store. Only a new daemon renews it.
+    client.register_host(host(3, 3)).await.unwrap();
+    let refusal = renew_without_version(3).await.unwrap_err();
+    assert_eq!(refusal.kind(), ErrorKind::Fenced);
+    renew(&client, 3).await;
     node.shutdown().await;
 }

@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
-use tidepool_proto::cluster::NodeState;
+use tidepool_proto::cluster::{FeaturesRequest, Join, NodeState};
+use tidepool_proto::features::{FEATURES, LAST_USE};
+use tidepool_proto::release::VERSION;
+use tidepool_proto::wire::{request, response};
 use tidepool_proto::{DomainId, ErrorKind, NodeId};
-use tidepool_store_client::Client;
-use tidepool_store_node::{Node, NodeConfig, Role};
+use tidepool_store_client::{Client, ClientConfig};
+use tidepool_store_node::{Node, NodeConfig, Role, Token};
+use tidepool_testing::wait_until_async;
 
 use crate::common::{chunk, client, fast, operator, session, start};
 
@@ -117,4 +121,63 @@ async fn token_for_one_node_admits_one_node() {
     }
     node.shutdown().await;
     other.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_before_0_8_cannot_join_and_is_told_to_upgrade() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    let token = operator(&node).await.issue_token(HOUR, 1).await.unwrap();
+    let identity = Token::decode(&token).unwrap().identity;
+    let joiner = Client::new(fast(node.local_addr(), identity)).unwrap();
+    let join = |features: String| {
+        joiner.call(request::Op::Join(Join {
+            features,
+            ..Join::default()
+        }))
+    };
+    let of_0_8 = FEATURES.join(",");
+    let refusal = join(of_0_8.replace(LAST_USE, "")).await.unwrap_err();
+    let text = format!(
+        "the new store node runs a release before 0.8, and the cluster runs {VERSION}, which \
+         needs 0.8 or newer; upgrade this machine before it joins"
+    );
+    assert_eq!(refusal.to_string(), text);
+    // A node of 0.8 gets as far as its missing signing request.
+    assert_eq!(join(of_0_8).await.unwrap_err().kind(), ErrorKind::Invalid);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn directory_with_few_agreed_features_comes_to_tell_all_that_0_8_asks_for() {
+    let dir = tempfile::tempdir().unwrap();
+    Node::init(&NodeConfig::embedded(dir.path())).unwrap();
+    std::fs::write(dir.path().join("features.json"), r#"["certificates"]"#).unwrap();
+    let node = start(dir.path()).await;
+    let host = client(&node).await;
+    let of_0_8 = "absences certificates events expiry idle-expiry import last-use lasting-drains \
+                  mending moving-tags needs reservations rows splits team-rules";
+    wait_until_async("all features are agreed", async || {
+        let answer = host.call(request::Op::Features(FeaturesRequest {})).await;
+        let response::Op::Features(features) = answer.unwrap() else {
+            panic!("the answer has no features");
+        };
+        (of_0_8.split(' ').map(String::from))
+            .all(|name| features.known.contains(&name) && features.agreed.contains(&name))
+    })
+    .await;
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_request_for_revocations_is_an_error_and_no_empty_list() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    let host = Client::new(ClientConfig {
+        server_name: "not a name".into(),
+        ..fast(node.local_addr(), node.client_identity())
+    });
+    let error = host.unwrap().revocations(0).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
+    node.shutdown().await;
 }

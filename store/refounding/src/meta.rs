@@ -66,25 +66,21 @@ pub(crate) fn remove_tokens(meta: &mut GroupState<'_>) -> Result<(), ReadError> 
 pub(crate) fn end_hosts(
     meta: &mut GroupState<'_>,
     removed_nodes: &[Member],
-    keeps_drains: bool,
 ) -> Result<Vec<String>, ReadError> {
     let mut removed = Vec::new();
     for host in meta.list(Table::Host, |_, row| decode_host(row))? {
         if host_state(Some(&host)) == HostState::Removed {
             continue;
         }
-        let mut state = HostState::Lost;
-        if removed_nodes.iter().any(|node| node.addr == host.addr) {
-            state = HostState::Removed;
-            removed.push(host.name);
-        } else if keeps_drains {
+        if !removed_nodes.iter().any(|node| node.addr == host.addr) {
             let (host, run) = (host.id, host.run);
             meta.execute(op::Op::LoseHost(op::LoseHost { host, run }))?;
             continue;
         }
+        removed.push(host.name);
         meta.execute(op::Op::SetHostState(op::SetHostState {
             host: host.id,
-            state: state.code(),
+            state: HostState::Removed.code(),
             run: host.run,
             empty_list: None,
         }))?;

@@ -8,7 +8,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft::eraftpb::{ConfState, HardState};
-use tidepool_proto::features::Feature;
 use tidepool_proto::{ChunkName, GcRound, GroupId, SandboxId};
 use tidepool_store_raft::{DiskOp, LogIndex};
 use tidepool_store_state_machine::gc::load_gc_state;
@@ -69,8 +68,7 @@ impl<'a> Refounding<'a> {
         let (meta, report) = (&mut plan.groups[0], &mut plan.report);
         report.removed_nodes = meta::remove_other_nodes(meta, cluster, founder.node())?;
         meta::remove_tokens(meta)?;
-        let keeps_drains = founder.is_agreed(Feature::LastingDrains);
-        report.removed_hosts = meta::end_hosts(meta, &report.removed_nodes, keeps_drains)?;
+        report.removed_hosts = meta::end_hosts(meta, &report.removed_nodes)?;
         (report.whole_images, report.lost_images) =
             meta::remove_broken_images(meta, &mut plan.chunks)?;
         plan.repair_sandboxes()?;

@@ -1,7 +1,6 @@
 //! [`Survivor`]: the disk of a stopped node, as a refounding reads it.
 
 use bytes::Bytes;
-use tidepool_proto::features::Feature;
 use tidepool_proto::{ChunkName, GroupId, NodeId};
 use tidepool_store_raft::LoadedLog;
 use tidepool_store_state_machine::ReadError;
@@ -10,11 +9,6 @@ use tidepool_store_state_machine::ReadError;
 pub type RowVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), ReadError>;
 
 pub trait Survivor {
-    /// Returns whether this node knows that all nodes have a feature.
-    fn is_agreed(&self, _: Feature) -> bool {
-        false
-    }
-
     fn node(&self) -> NodeId;
 
     /// Lists the groups of which the disk has a replica or a vote.

@@ -3,7 +3,6 @@
 
 use tidepool_proto::HostId;
 use tidepool_proto::hosts::{Host, HostProfile};
-use tidepool_proto::needs;
 use tidepool_proto::placement::{Demand, HostLoad, START_BYTES};
 
 /// Each sandbox makes its host look this much fuller, so that idle sandboxes spread too.
@@ -22,7 +21,7 @@ pub(crate) struct Candidate<'a> {
     pub(crate) host: &'a Host,
     /// Its report, with the sandboxes that are on their way to it.
     pub(crate) load: HostLoad,
-    /// False if `load` is only an estimate from the number of its sandboxes.
+    /// False if the leader has no recent report of it, so that `load` is empty.
     pub(crate) is_measured: bool,
     /// It has renewed its lease lately, and can begin another start.
     pub(crate) is_ready: bool,
@@ -89,10 +88,6 @@ impl Candidate<'_> {
         let (maker, xsave) = (&self.load.cpu_maker, self.load.xsave_bytes);
         if !maker.is_empty() && !demand.cpu_maker.is_empty() && *maker != demand.cpu_maker {
             misfits.push(format!("the CPU {maker} for microVMs"));
-        }
-        // A slash precedes a model other than the basic one. Such models came with placement.
-        if demand.cpu_maker.contains('/') && !self.host.meets(&[needs::PLACEMENT.to_owned()]) {
-            misfits.push("a release without the CPU model of the microVM".into());
         }
         if xsave != 0 && demand.xsave_bytes != 0 && xsave != demand.xsave_bytes {
             misfits.push(format!("a CPU with {xsave} bytes of registers"));

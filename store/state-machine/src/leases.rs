@@ -233,7 +233,7 @@ impl Leases {
         now: Duration,
     ) -> Vec<Candidate<'a>> {
         let hosts = fleet.hosts.iter().filter(|host| host.domain == domain);
-        (self.loads).list_candidates(hosts, &fleet.load, |id| self.is_heard(id, now), now)
+        (self.loads).list_candidates(hosts, |id| self.is_heard(id, now), now)
     }
 
     /// Returns whether the leader of a term is new, and may yet hear from a host whose load it does
@@ -243,9 +243,7 @@ impl Leases {
             Takeover::Due { .. } => true,
             Takeover::Done { at } => now < at + SILENCE,
         };
-        let is_unknown = |(id, host): (HostId, &Host)| {
-            host.knows_placement() && self.loads.find_report(id, now).is_none()
-        };
+        let is_unknown = |(id, _): (HostId, &Host)| self.loads.find_report(id, now).is_none();
         self.term != term || (is_new && list_lease_holders(fleet).any(is_unknown))
     }
 
@@ -327,9 +325,7 @@ impl Leases {
 #[derive(Debug, Default)]
 pub struct Fleet {
     pub hosts: Vec<Host>,
-    /// The number of sandboxes on each host that sends no reports.
-    pub load: BTreeMap<HostId, usize>,
-    /// Wanted assignments without a holder, and those whose holder or leaving host is not active.
+    /// Wanted assignments without a holder, and those whose holder or leaving host has no lease.
     /// Of a host with many, a part is enough, if each pass has another one.
     pub displaced: Vec<Assignment>,
 }

@@ -106,4 +106,4 @@ pub use records::{
 };
 pub use refusal::Refusal;
 pub use reply::Reply;
-pub use shard::ShardMap;
+pub use shard::{MAX_SHARDS, ShardMap};

@@ -115,36 +115,28 @@ impl Loads {
         }
     }
 
-    /// Describes those of these hosts that take sandboxes, with their bookings. `counts` has the
-    /// number of sandboxes on each host that sends no reports.
+    /// Describes those of these hosts that take sandboxes, with their bookings.
     pub(crate) fn list_candidates<'a>(
         &self,
         hosts: impl Iterator<Item = &'a Host>,
-        counts: &BTreeMap<HostId, usize>,
         is_heard: impl Fn(HostId) -> bool,
         now: Duration,
     ) -> Vec<Candidate<'a>> {
         let describe = |host: &'a Host| {
             let id = read_id(&host.id).filter(|_| host.takes_sandboxes())?;
             let report = self.find_report(id, now);
-            let estimate = || HostLoad {
-                sandboxes: counts.get(&id).map_or(0, |count| *count as u32),
-                ..HostLoad::default()
-            };
             let candidate = Candidate {
                 id,
                 host,
-                load: report.cloned().unwrap_or_else(estimate),
+                load: report.cloned().unwrap_or_default(),
                 is_measured: report.is_some(),
-                is_ready: is_heard(id) && (report.is_some() || !host.knows_placement()),
+                is_ready: is_heard(id) && report.is_some(),
                 has_image: false,
             };
             Some((id, candidate))
         };
         let mut by_id: BTreeMap<_, _> = hosts.filter_map(describe).collect();
-        estimate_unmeasured(&mut by_id);
         for booking in self.bookings.values() {
-            // The count of a host without reports has the sandbox as soon as it is assigned.
             if let Some(candidate) = by_id.get_mut(&booking.host).filter(|c| c.is_measured) {
                 candidate.add_sandbox(booking.memory_bytes, booking.disk_bytes);
                 let starts = &mut candidate.load.starts;
@@ -227,17 +219,6 @@ impl Loads {
 /// Returns whether a demand of an active host is for a stored sandbox that does not fit there.
 fn is_passed_on(demand: &Demand) -> bool {
     !demand.is_new && !demand.is_for_balance && !demand.must_go && demand.preferred.is_empty()
-}
-
-/// Assumes that a sandbox on a host without reports is as large as the mean one on the others.
-fn estimate_unmeasured(candidates: &mut BTreeMap<HostId, Candidate<'_>>) {
-    let measured = || candidates.values().filter(|c| c.is_measured);
-    let bytes: u128 = measured().map(|c| u128::from(c.load.used_bytes)).sum();
-    let count: u128 = measured().map(|c| u128::from(c.load.sandboxes)).sum();
-    let mean = u64::try_from(bytes.checked_div(count).unwrap_or(0)).unwrap_or(u64::MAX);
-    for candidate in candidates.values_mut().filter(|c| !c.is_measured) {
-        candidate.load.used_bytes = mean.saturating_mul(candidate.load.sandboxes.into());
-    }
 }
 
 fn describe_lack_of_hosts(demand: &Demand) -> Placement {

@@ -41,8 +41,6 @@ pub struct Survey {
     pub cluster: ClusterState,
     /// The members that answered, including the leader.
     pub views: BTreeMap<NodeId, NodeView>,
-    /// All members, including silent ones, know the commands of a [`Step`].
-    pub has_feature: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,8 +64,6 @@ pub enum Step {
 /// The reason why a silent node is not replaced, although its time is up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// A member is of an older release, or was silent before it could tell its release.
-    NoFeature,
     Upgrade,
     /// Another node has been connected to it within that time.
     HeardElsewhere,
@@ -136,9 +132,6 @@ impl Mender {
         let Some(first) = dead.keys().next().copied().or(overdue) else {
             return Plan::Rest;
         };
-        if !survey.has_feature {
-            return Plan::Wait(first, Obstacle::NoFeature);
-        }
         if survey.is_upgrading() && !is_armed(Bug::MendDuringUpgrade) {
             return Plan::Wait(first, Obstacle::Upgrade);
         }

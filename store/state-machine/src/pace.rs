@@ -30,14 +30,14 @@ fn count_calm_slots(candidate: &Candidate<'_>) -> u32 {
     candidate.load.count_start_slots() * 3 / 2
 }
 
-/// Returns whether a host may be given another restore. A host without reports queues any number.
+/// Returns whether a host may be given another restore.
 pub(crate) fn has_free_slot(candidate: &Candidate<'_>) -> bool {
     let slots = match (candidate.load.is_late, candidate.load.is_busy) {
         (true, _) => 1,
         (false, true) => count_calm_slots(candidate) / 2,
         (false, false) => count_calm_slots(candidate),
     };
-    !candidate.is_measured || candidate.load.starts < slots
+    candidate.load.starts < slots
 }
 
 pub(crate) fn count_starts(candidates: &[Candidate<'_>]) -> u32 {

@@ -24,8 +24,7 @@ use tidepool_proto::{CheckpointId, DomainId, FormatError, SandboxId, TurnNo};
 use crate::kv::ReadError;
 
 const VERSION: u8 = 1;
-/// Adds `auto` and `expire` to each rule. Only written if a rule is automatic, since older releases
-/// cannot read it.
+/// Adds `auto` and `expire` to each rule. Only written if a rule is automatic.
 const AUTO_VERSION: u8 = 2;
 /// Adds the times of sleeping sandboxes, snapshots and templates. Only written if a rule has one.
 const IDLE_VERSION: u8 = 3;
@@ -48,6 +47,8 @@ pub struct RetentionRules {
 }
 
 impl RetentionRules {
+    /// Writes the lowest version that holds the rules. Applying a command stores these bytes, so
+    /// all replicas must choose alike.
     pub fn encode(&self) -> Vec<u8> {
         let has_auto = self.has_automatic();
         let has_idle = self.has_idle_times();
@@ -123,12 +124,8 @@ impl RetentionRules {
         self.rules.iter().any(|rule| rule.auto)
     }
 
-    pub fn has_idle_times(&self) -> bool {
+    fn has_idle_times(&self) -> bool {
         (self.rules.iter()).any(|rule| rule.auto && rule.expire.has_idle_times())
-    }
-
-    pub fn has_team_rule(&self) -> bool {
-        (self.rules.iter()).any(|rule| matches!(rule.scope, Scope::Team(_)))
     }
 
     /// Sets a rule that is not automatic, or removes the rule of a scope if `keep` is `None`.

@@ -5,7 +5,7 @@
 use tidepool_proto::{ChunkName, GroupId, SandboxId};
 
 /// The most shards of a cluster.
-pub(crate) const MAX_SHARDS: u32 = 4096;
+pub const MAX_SHARDS: u32 = 4096;
 
 /// The shards of a cluster. Sandboxes stay in the first ones for ever; a split multiplies the
 /// number of shards for chunks. See `docs/design/16-splitting-shards.md`.

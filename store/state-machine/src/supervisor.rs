@@ -84,12 +84,8 @@ pub fn foresee_successors(
 }
 
 fn declare_lost(host: &Host) -> Op {
-    Op::SetHostState(op::SetHostState {
-        host: host.id.clone(),
-        state: HostState::Lost.code(),
-        run: host.run.clone(),
-        empty_list: None,
-    })
+    let (host, run) = (host.id.clone(), host.run.clone());
+    Op::LoseHost(op::LoseHost { host, run })
 }
 
 /// Ends the wait for a leaving host that is lost: it has frozen its copy.
@@ -116,12 +112,8 @@ pub fn choose_page_size(hosts: usize) -> usize {
 
 /// Returns whether the supervisor has to find other holders for the sandboxes of a host.
 pub fn displaces_sandboxes(host: &Host) -> bool {
-    match host_state(Some(host)) {
-        HostState::Active => false,
-        // Only the host knows the size and the processes of its sandboxes.
-        HostState::Draining => !host.knows_placement(),
-        HostState::Lost | HostState::Removed => true,
-    }
+    // A draining host moves them itself: only it knows their sizes and their processes.
+    !host_state(Some(host)).has_lease()
 }
 
 /// Lists the wanted sandboxes that need another holder, by domain.
@@ -173,6 +165,7 @@ fn build_assignment((orphan, target): (Orphan<'_>, HostId)) -> Op {
 mod tests {
     use tidepool_proto::HostRun;
     use tidepool_proto::hosts::HostProfile;
+    use tidepool_proto::placement::HostLoad;
 
     use super::*;
     use crate::leases::RETURN_GRACE;
@@ -197,6 +190,16 @@ mod tests {
             version: 1,
             ..Assignment::default()
         }
+    }
+
+    /// Renews the lease of a host, with a report.
+    fn report(leases: &mut Leases, id: u8, sandboxes: u32, now: Duration) {
+        assert!(leases.renew(HostId([id; 16]), HostRun([id; 16]), now));
+        let load = HostLoad {
+            sandboxes,
+            ..HostLoad::default()
+        };
+        leases.loads.accept_report(HostId([id; 16]), load, now);
     }
 
     fn target_of(commands: &[Op]) -> Option<u8> {
@@ -262,14 +265,14 @@ mod tests {
         leases.lead(1, Some(SECOND * 10));
         assert!(plan(&fleet, &mut leases, SECOND * 11).is_empty());
         let lost = plan(&fleet, &mut leases, SECOND * 14);
-        assert!(matches!(&lost[..], [Op::SetHostState(c)] if c.host[0] == 2));
+        assert!(matches!(&lost[..], [Op::LoseHost(c)] if c.host[0] == 2));
     }
 
     #[test]
     fn silent_host_is_reported_once_and_its_successor_is_foreseen() {
         let (mut fleet, mut leases) = (fleet_of_two(), Leases::default());
         plan(&fleet, &mut leases, SECOND);
-        assert!(leases.renew(HostId([2; 16]), HostRun([2; 16]), SECOND * 2));
+        report(&mut leases, 2, 0, SECOND * 2);
         assert_eq!(leases.take_newly_silent(&fleet, SECOND * 2), []);
         let silent = leases.take_newly_silent(&fleet, SECOND * 3);
         assert_eq!(silent, [HostId([1; 16])]);
@@ -279,7 +282,7 @@ mod tests {
         let foreseen = foresee_successors(&fleet, &mut leases, SECOND * 3);
         assert_eq!(foreseen, [(HostId([2; 16]), assignment(1).sandbox)]);
         assert_eq!(target_of(&plan(&fleet, &mut leases, SECOND * 4)), None);
-        assert!(leases.renew(HostId([2; 16]), HostRun([2; 16]), SECOND * 4));
+        report(&mut leases, 2, 0, SECOND * 4);
         assert_eq!(target_of(&plan(&fleet, &mut leases, SECOND * 4)), Some(2));
     }
 
@@ -305,11 +308,12 @@ mod tests {
                 host(3, HostState::Active),
                 host(4, HostState::Draining),
             ],
-            load: BTreeMap::from([(HostId([2; 16]), 5)]),
             displaced: vec![assignment(1)],
         };
         let mut leases = Leases::default();
         leases.lead(1, None);
+        report(&mut leases, 2, 5, SECOND);
+        report(&mut leases, 3, 0, SECOND);
         let mut choose = |fleet: &Fleet| target_of(&plan(fleet, &mut leases, SECOND));
         assert_eq!(choose(&fleet), Some(3));
         fleet.displaced[0].refused_by = vec![3; 16].into();
@@ -331,7 +335,8 @@ mod tests {
         );
         fleet.displaced[0].refused_by = Bytes::new();
         fleet.hosts[2].profile = fleet.hosts[0].profile.clone();
-        fleet.load.insert(HostId([3; 16]), 9);
+        report(&mut leases, 3, 9, SECOND);
+        let mut choose = |fleet: &Fleet| target_of(&plan(fleet, &mut leases, SECOND));
         assert_eq!(choose(&fleet), Some(3), "it is like the last holder");
         fleet.hosts[0].profile.as_mut().unwrap().arch = "aarch64".into();
         assert_eq!(choose(&fleet), None);
@@ -349,12 +354,11 @@ mod tests {
                 refused_by: [[2; 16], [1; 16]].concat().into(),
                 ..assignment(1)
             }],
-            ..Fleet::default()
         };
         let mut leases = Leases::default();
         leases.lead(1, None);
-        for run in [HostRun([1; 16]), HostRun([2; 16])] {
-            assert!(leases.renew(HostId(run.0), run, SECOND * 31));
+        for id in [1, 2] {
+            report(&mut leases, id, 0, SECOND * 31);
         }
         assert_eq!(target_of(&plan(&fleet, &mut leases, SECOND * 2)), None);
         assert_eq!(target_of(&plan(&fleet, &mut leases, SECOND * 31)), None);
@@ -376,14 +380,16 @@ mod tests {
                 domain: "b".into(),
                 ..assignment(1)
             }],
-            ..Fleet::default()
         };
         let mut leases = Leases::default();
         leases.lead(1, None);
+        report(&mut leases, 2, 0, SECOND);
         assert_eq!(target_of(&plan(&fleet, &mut leases, SECOND)), None);
         fleet.hosts.push(in_domain(host(3, HostState::Active)));
         let later = SECOND + RETURN_GRACE;
-        assert!(leases.renew(HostId([2; 16]), HostRun([2; 16]), later));
+        for id in [2, 3] {
+            report(&mut leases, id, 0, later);
+        }
         assert_eq!(target_of(&plan(&fleet, &mut leases, later)), Some(3));
     }
 }

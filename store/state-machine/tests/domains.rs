@@ -45,6 +45,7 @@ fn remove() -> Op {
 
 fn register(id: u8) -> Op {
     Op::RegisterHost(RegisterHost {
+        version: String::new(),
         host: Some(Host {
             id: vec![id; 16].into(),
             run: vec![id; 16].into(),

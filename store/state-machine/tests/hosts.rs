@@ -3,8 +3,11 @@
 mod needs;
 mod outages;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use tidepool_proto::hosts::{Assignment, Host, HostState, LeaveSandbox, RegisterHost};
+use tidepool_proto::placement::HostLoad;
 use tidepool_proto::{ErrorKind, HostId, SandboxId};
 use tidepool_store_state_machine::hosts::{load_assignment, load_host, load_list_number};
 use tidepool_store_state_machine::leases::{Fleet, Leases};
@@ -59,16 +62,23 @@ impl Memory {
         let fleet = Fleet {
             hosts: vec![load(1), load(2)],
             displaced: vec![self.assignment()],
-            ..Fleet::default()
         };
-        let mut commands = plan(&fleet, &mut Leases::default(), std::time::Duration::ZERO);
+        let mut commands = plan(&fleet, &mut hear_second_host(), Duration::ZERO);
         assert_eq!(commands.len(), 1, "{commands:?}");
         commands.remove(0)
     }
 }
 
+/// Returns the leases of a new leader that has a report of host 2.
+fn hear_second_host() -> Leases {
+    let mut leases = Leases::default();
+    (leases.loads).accept_report(HostId([2; 16]), HostLoad::default(), Duration::ZERO);
+    leases
+}
+
 fn register(host: u8, run: u8) -> Op {
     Op::RegisterHost(RegisterHost {
+        version: String::new(),
         host: Some(Host {
             id: id(host),
             run: id(run),

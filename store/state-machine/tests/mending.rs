@@ -99,7 +99,6 @@ impl Store {
             term: self.term,
             views: BTreeMap::from_iter(answering.map(|node| (node, self.describe_view(node)))),
             cluster,
-            has_feature: true,
         }
     }
 
@@ -218,7 +217,6 @@ fn replacement_waits_in_doubt() {
     let mut check = |obstacle, change: &dyn Fn(&mut Survey)| {
         assert_eq!(store.pass_with(change), Plan::Wait(DEAD, obstacle));
     };
-    check(Obstacle::NoFeature, &|survey| survey.has_feature = false);
     check(Obstacle::Upgrade, &|s| edit_view(s, 3).release = "2".into());
     check(Obstacle::OtherSilent(NodeId(4)), &|survey| {
         survey.views.remove(&NodeId(4));

@@ -11,7 +11,7 @@ use tidepool_proto::image_keys::{ImageKeys, ImageRange, MAX_RANGE_KEYS};
 use tidepool_proto::placement::{
     Demand, HostLoad, MoveCost, PlaceSandboxes, Placement, Resident, START_BYTES, choose_evictions,
 };
-use tidepool_proto::{HostId, HostRun, SandboxId, needs};
+use tidepool_proto::{HostId, HostRun, SandboxId};
 use tidepool_store_state_machine::leases::{Fleet, Leases};
 use tidepool_store_state_machine::op::Op;
 use tidepool_store_state_machine::supervisor::plan;
@@ -39,7 +39,6 @@ fn build_host(number: usize, memory_bytes: u64) -> Host {
         profile: Some(HostProfile {
             memory_bytes,
             cpu_flags: "avx2 bmi2".into(),
-            features: vec![needs::PLACEMENT.into()],
             ..HostProfile::default()
         }),
         ..Host::default()
@@ -329,17 +328,16 @@ fn move_needs_features_a_like_cpu_memory_and_disk_space() {
 
 #[test]
 fn microvm_moves_only_to_a_host_with_its_cpu_model() {
-    let mut leader = Leader::new(&[(0, 0), (0, 0), (0, 0), (700, 1)]);
-    leader.profile(1).features.clear();
-    for (number, cpu, used_mib) in [(2, "Intel", 0), (3, "Intel/haswell", 700)] {
+    let mut leader = Leader::new(&[(0, 0), (0, 0), (700, 1)]);
+    for (number, cpu, used_mib) in [(1, "Intel", 0), (2, "Intel/haswell", 700)] {
         let mut load = build_load(used_mib, 1);
         load.cpu_maker = cpu.into();
         leader.report(number, load);
     }
     let mut demand = describe_move(200);
     demand.cpu_maker = "Intel/haswell".into();
-    assert_eq!(leader.advise(&demand), Ok(3));
-    demand.excluded.push(id(3));
+    assert_eq!(leader.advise(&demand), Ok(2));
+    demand.excluded.push(id(2));
     assert!(leader.advise(&demand).unwrap_err().contains("microVM"));
 }
 
@@ -366,17 +364,13 @@ fn creation_never_goes_to_a_host_with_another_default_isolation_or_of_another_do
 }
 
 #[test]
-fn host_without_reports_is_judged_by_its_count_and_gets_no_creations() {
+fn host_without_a_report_gets_nothing() {
     let mut leader = Leader::new(&[(300, 6), (300, 6)]);
     leader.fleet.hosts.push(build_host(2, 1000 * MIB));
-    leader.profile(2).features.clear();
-    let old = HostId(encode_id(2));
-    assert!(leader.leases.renew(old, HostRun(old.0), leader.now));
+    let new = HostId(encode_id(2));
+    assert!(leader.leases.renew(new, HostRun(new.0), leader.now));
     assert_eq!(leader.advise(&describe_new(0)), Ok(0));
-    for (count, chosen) in [(5, 2), (7, 1)] {
-        leader.fleet.load.insert(old, count);
-        assert_eq!(leader.advise(&describe_move(10)), Ok(chosen));
-    }
+    assert_eq!(leader.advise(&describe_move(10)), Ok(1));
 }
 
 #[test]
@@ -395,12 +389,12 @@ fn rebalancing_gives_away_the_surplus_and_then_nothing() {
 }
 
 #[test]
-fn failover_goes_by_bytes_and_a_host_that_reports_drains_by_itself() {
+fn failover_goes_by_bytes_and_a_host_drains_by_itself() {
     let mut leader = Leader::new(&[(0, 0), (600, 1), (10, 3)]);
     leader.lose_first_host(1);
     leader.fleet.hosts[0].state = HostState::Draining.code();
     assert_eq!(leader.supervise(), []);
-    leader.profile(0).features.clear();
+    leader.fleet.hosts[0].state = HostState::Lost.code();
     assert_eq!(leader.supervise(), [(0, 2)]);
 }
 
@@ -430,7 +424,7 @@ fn only_a_host_that_falls_silent_during_a_recovery_gets_more_time() {
         let living = if second == 2 { 2..4 } else { 3..4 };
         living.for_each(|number| leader.report(number, build_load(0, 0)));
         for command in plan(&leader.fleet, &mut leader.leases, leader.now) {
-            if let Op::SetHostState(lost) = command {
+            if let Op::LoseHost(lost) = command {
                 leader.fleet.hosts[decode_id(&lost.host)].state = lost.state;
                 lost_at_s[decode_id(&lost.host)] = Some(second);
             }

@@ -4,10 +4,8 @@
 
 use std::time::Duration;
 
-use tidepool_proto::cluster::{
-    ChangeNode, FeaturesRequest, IssueToken, NodeState, Topology, TopologyRequest,
-};
-use tidepool_proto::features::Feature;
+use tidepool_proto::cluster::{ChangeNode, IssueToken, NodeState, Topology, TopologyRequest};
+use tidepool_proto::features::check_version;
 use tidepool_proto::wire::{Request, request, response};
 use tidepool_proto::{DomainId, ErrorKind, GroupId, NodeId};
 
@@ -40,17 +38,22 @@ impl Client {
         topology_of_reply(self.router.call(op).await?)
     }
 
-    /// Whether all nodes have a feature, as far as the first answering node knows.
-    pub async fn has_feature(&self, feature: Feature) -> Result<bool, ClientError> {
-        let op = request::Op::Features(FeaturesRequest {});
-        match self.router.call(op).await {
-            Ok(response::Op::Features(features)) => {
-                Ok(features.agreed.iter().any(|name| name == feature.name()))
-            }
-            Ok(_) => Err(ClientError::unexpected_reply()),
-            Err(e) if e.kind() == ErrorKind::Invalid => Ok(false),
-            Err(e) => Err(e),
+    /// Fails if the store is too old. One old node does not count against a newer majority.
+    pub(super) async fn check_release(&self) -> Result<(), ClientError> {
+        let check = |status: &StoreStatus| {
+            let remedy = "upgrade the store's nodes first";
+            check_version("the store", &status.version, "this program", remedy)
+        };
+        let Err(refusal) = check(&self.status().await?) else {
+            return Ok(());
+        };
+        let nodes = self.nodes().await.unwrap_or_default();
+        let answers = nodes.iter().filter_map(|node| node.answer.as_ref().ok());
+        let newer = answers.filter(|(status, _)| check(status).is_ok());
+        if newer.count() * 2 > nodes.len() {
+            return Ok(());
         }
+        Err(ClientError::new(ErrorKind::Conflict, refusal))
     }
 
     /// Asks every node for its status, except removed ones.
@@ -138,7 +141,7 @@ impl Client {
         self.request_token(ttl, uses, String::new()).await
     }
 
-    /// Returns a token with a certificate for the hosts of a domain. Nodes before 0.6 refuse this.
+    /// Returns a token with a certificate for the hosts of a domain.
     pub async fn issue_host_token(
         &self,
         ttl: Duration,

@@ -10,8 +10,9 @@ use tidepool_proto::hosts::{
     WatchAssignments,
 };
 use tidepool_proto::placement::{Demand, HostLoad, PlaceSandboxes, Placement};
+use tidepool_proto::release::VERSION;
 use tidepool_proto::wire::{request, response};
-use tidepool_proto::{GroupId, HostId, HostRun, SandboxId};
+use tidepool_proto::{ErrorKind, GroupId, HostId, HostRun, SandboxId};
 
 use super::Client;
 use super::requests::sandbox_id;
@@ -20,8 +21,10 @@ use crate::error::ClientError;
 impl Client {
     /// Registers a new run of a host, and returns its first lease.
     pub async fn register_host(&self, host: Host) -> Result<Lease, ClientError> {
-        let host = Some(host);
-        let op = request::Op::RegisterHost(RegisterHost { host });
+        let op = request::Op::RegisterHost(RegisterHost {
+            host: Some(host),
+            version: VERSION.into(),
+        });
         expect_lease(self.router.call(op).await?)
     }
 
@@ -51,12 +54,13 @@ impl Client {
             run: Bytes::copy_from_slice(&run.0),
             seen,
             load,
+            version: VERSION.into(),
         });
         expect_lease(self.router.call_hedged(GroupId::META, op).await?)
     }
 
     /// Waits up to a second until a host's list of assignments has another number than `seen`, or
-    /// the host is likely to get sandboxes. Older nodes refuse the request.
+    /// the host is likely to get sandboxes.
     pub async fn watch_assignments(
         &self,
         host: HostId,
@@ -87,7 +91,7 @@ impl Client {
         }
     }
 
-    /// Asks for the best host for each demand of `host`. Nodes before release 0.5 refuse this.
+    /// Asks for the best host for each demand of `host`.
     pub async fn place_sandboxes(
         &self,
         host: HostId,
@@ -140,7 +144,7 @@ impl Client {
     }
 
     /// As [`Self::assign_sandbox`]. From now on, only hosts with the features `needs` get the
-    /// sandbox. A node of a release before 0.4 ignores them: check `needs` in the reply.
+    /// sandbox.
     pub async fn assign_with_needs(
         &self,
         sandbox: SandboxId,
@@ -228,6 +232,11 @@ impl Client {
 
 fn expect_lease(reply: response::Op) -> Result<Lease, ClientError> {
     match reply {
+        // A node of 0.8 drops the features of a host that registers before the nodes have agreed.
+        response::Op::Lease(lease) if lease.lacks_features => Err(ClientError::new(
+            ErrorKind::Fenced,
+            "the store lacks the features of this host; register the host again",
+        )),
         response::Op::Lease(lease) => Ok(lease),
         _ => Err(ClientError::unexpected_reply()),
     }

@@ -63,11 +63,11 @@ impl Client {
         let _ = self.router.own_node.set(node);
     }
 
-    /// Connects to one node and learns the cluster from it. A wrong address or certificate fails
-    /// here, not in a later call. Needs a tokio runtime.
+    /// Connects to one node and learns the cluster from it. A wrong address or certificate, or a
+    /// store that is too old, fails here and not in a later call. Needs a tokio runtime.
     pub async fn connect(cfg: ClientConfig) -> Result<Client, ClientError> {
         let client = Client::new(cfg)?;
-        client.status().await?;
+        client.check_release().await?;
         let deadline = Instant::now() + client.router.config.deadline;
         client.router.refresh_map(deadline).await;
         Ok(client)

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use tidepool_proto::certificates::{
     Certificates, IssuedCertificate, ListRevocations, RenewCertificate, RevokeCertificate, Serial,
 };
-use tidepool_proto::features::Feature;
 use tidepool_proto::wire::{array, response};
 use tidepool_proto::{ErrorKind, GroupId};
 use tidepool_store_state_machine::certificates::load_certificate;
@@ -19,7 +18,6 @@ use super::OperationResult;
 use crate::context::NodeContext;
 use crate::error::StoreError;
 use crate::membership::caller::{Caller, Role, describe_issued};
-use crate::membership::features;
 use crate::membership::issued::load_certificates;
 use crate::request_error::RequestError;
 
@@ -38,7 +36,6 @@ pub(super) async fn revoke_certificate(
     context: &Arc<NodeContext>,
     r: RevokeCertificate,
 ) -> OperationResult {
-    features::require(context, Feature::Certificates).await?;
     let mut record = if r.pem.is_empty() {
         let serial = Serial(array(&r.serial, "a serial number has 20 bytes")?);
         let load = move |context: &NodeContext| Ok(load_certificate(&context.meta(), &serial)?);
@@ -77,7 +74,6 @@ pub(super) async fn renew_certificate(
         let text = "this certificate cannot be renewed; issue a new one";
         return Err(RequestError::new(ErrorKind::Denied, text));
     }
-    features::require(context, Feature::Certificates).await?;
     let failed = |e: StoreError| RequestError::new(ErrorKind::Failed, e.to_string());
     let pem = context.pki.renew_client(&r.pem).map_err(failed)?;
     // The meta group refuses this for a revoked certificate.

@@ -9,7 +9,6 @@ use tidepool_proto::events::{
     AppendEvents, ClaimCursor, EventBatch, MAX_PAGE, MAX_TERM, NumberedEvent, ReadEvents,
     StoredEvent, matches_kind, name_group_term, split_events,
 };
-use tidepool_proto::features::Feature;
 use tidepool_proto::wire::response;
 use tidepool_proto::{DomainId, GroupId};
 use tidepool_store_state_machine::events::{
@@ -19,7 +18,6 @@ use tidepool_store_state_machine::{Command, DomainScope, keys, op};
 
 use super::{DONE, OperationResult, choose_domain};
 use crate::context::NodeContext;
-use crate::membership::features;
 use crate::replication::driver::now_ms;
 use crate::request_error::RequestError;
 
@@ -48,7 +46,6 @@ pub(super) async fn append_events(
     let scope = DomainScope::Only(choose_domain(&scope, &r.domain)?);
     // Refused here, a request that is too long never gets into the raft log.
     split_events(r.events.clone())?;
-    features::require(context, Feature::Events).await?;
     let domain = String::new();
     let command = Command::from(op::Op::AppendEvents(AppendEvents { domain, ..r }));
     (context.propose_adding(GroupId::META, command.within(&scope))).await?;
@@ -65,7 +62,6 @@ pub(super) async fn claim_cursor(
         let text = "the name and the holder of a cursor have 16 bytes each";
         return Err(RequestError::invalid(text));
     }
-    features::require(context, Feature::Events).await?;
     let (scope, name) = (DomainScope::Only(domain.clone()), r.name.clone());
     let read = move |context: &NodeContext| Ok(load_cursor(&context.meta(), &domain, &name)?);
     // All hosts ask. Only those that may get the cursor write to the raft log.

@@ -35,8 +35,6 @@ const MAX_REPORT_BYTES: usize = 256 << 10;
 const MAX_REPORTS: usize = 2048;
 /// Hosts report every 5 s.
 const REPORT_LIFETIME: Duration = Duration::from_secs(20);
-/// A host that holds its lease for so long without a report is of an older release.
-const LONGEST_SILENCE: Duration = Duration::from_secs(60);
 /// An older survey is still used, and a new one begins.
 const FRESH_SURVEY: Duration = Duration::from_secs(2);
 /// A request waits for the successor of an older survey.
@@ -56,8 +54,6 @@ pub(super) struct HealthBoard {
 #[derive(Default)]
 struct DomainBoard {
     reports: BTreeMap<HostId, (Instant, HostReport)>,
-    /// Since when each host with a lease has had no report.
-    unreported: BTreeMap<HostId, Instant>,
     /// The time at which the fields below were read.
     read_at: Option<Instant>,
     hosts: Vec<Host>,
@@ -124,10 +120,6 @@ impl HealthBoard {
 impl DomainBoard {
     fn accept_report(&mut self, host: HostId, report: HostReport) {
         (self.reports).retain(|_, (at, _)| at.elapsed() < REPORT_LIFETIME);
-        if self.reports.is_empty() {
-            // Another node may have led meanwhile, and got the reports.
-            self.unreported.clear();
-        }
         if self.reports.len() < MAX_REPORTS || self.reports.contains_key(&host) {
             self.reports.insert(host, (Instant::now(), report));
         }
@@ -165,33 +157,22 @@ impl DomainBoard {
         // A sum without some hosts would make an autoscaler end machines.
         self.capacity = (loaded.as_ref()).map(|loaded| sum_capacity(loaded, homeless, refused));
         conditions.extend(loaded.iter().flat_map(|loaded| describe_unmatched(loaded)));
-        conditions.extend(self.find_other_releases(&living));
+        conditions.extend(self.find_other_releases());
         conditions.extend(self.find_open_ranges());
         self.conditions = condense_conditions(conditions);
         (self.hosts, self.read_at) = (hosts, Some(Instant::now()));
         Ok(())
     }
 
-    fn find_other_releases(&mut self, living: &[&Host]) -> Vec<Condition> {
-        let (own, earlier) = (describe_release(), std::mem::take(&mut self.unreported));
-        let raise = |name: &str, release: &str| {
+    fn find_other_releases(&self) -> Vec<Condition> {
+        let own = describe_release();
+        let describe = |HostReport { name, release, .. }: &HostReport| {
             let message = format!("host {name} runs {release}, and the store runs {own}");
             ConditionKind::MixedVersions.raise(name, message, UPGRADE_REMEDY)
         };
         let reports = self.reports.values().map(|(_, report)| report);
         let others = reports.filter(|report| report.release != own);
-        let mut conditions: Vec<_> = others.map(|r| raise(&r.name, &r.release)).collect();
-        for host in living {
-            let Some(id) = read_id(&host.id).filter(|id| !self.reports.contains_key(id)) else {
-                continue;
-            };
-            let since = earlier.get(&id).copied().unwrap_or_else(Instant::now);
-            self.unreported.insert(id, since);
-            if since.elapsed() >= LONGEST_SILENCE {
-                conditions.push(raise(&host.name, "a release that reports no conditions"));
-            }
-        }
-        conditions
+        others.map(describe).collect()
     }
 
     /// A sandbox that moves to such a host would reach a network that was closed to it.
@@ -233,8 +214,7 @@ fn add_loads<'a>(context: &NodeContext, living: &[&'a Host]) -> Option<Vec<Loade
         let load = leases.loads.find_report(read_id(&host.id)?, now)?;
         Some((*host, load.clone()))
     };
-    let reporting = living.iter().filter(|host| host.knows_placement());
-    reporting.map(add).collect()
+    living.iter().map(add).collect()
 }
 
 /// Returns a condition if a sandbox should run, and no host is left that could try it.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tidepool_proto::features::Feature;
+use tidepool_proto::features::{check_version, infer_version};
 use tidepool_proto::hosts::{
     AssignSandbox, AssignmentInfo, AssignmentNews, AssignmentRequest, ChangeHost, Host, HostState,
     Hosts, LEASE, Lease, LeaveSandbox, RegisterHost, RenewLease, WatchAssignments,
@@ -28,10 +28,7 @@ use tidepool_store_state_machine::{Command, DomainScope, op, read_domain};
 
 use super::{DONE, OperationResult, choose_domain, parse_sandbox_id};
 use crate::context::NodeContext;
-use crate::membership::features;
-use crate::membership::host_records::{
-    count_sandboxes, count_unreported, list_assignments, load_hosts,
-};
+use crate::membership::host_records::{count_sandboxes, list_assignments, load_hosts};
 use crate::membership::supervisor::find_led_meta;
 use crate::request_error::RequestError;
 
@@ -66,17 +63,10 @@ pub(super) async fn register_host(
     let Some(host) = r.host.clone() else {
         return Err(RequestError::invalid("the registration has no host"));
     };
-    if !context.features.is_agreed(Feature::Needs)
-        && let Some(profile) = r.host.as_mut().and_then(|host| host.profile.as_mut())
-    {
-        // An older node would store the host without them. A later lease asks for them again.
-        profile.features.clear();
-    }
-    if !context.features.is_agreed(Feature::Absences)
-        && let Some(host) = &mut r.host
-    {
-        (host.restart_s, host.forget_after_s) = (0, 0);
-    }
+    let version = std::mem::take(&mut r.version);
+    // Not `Fenced`, after which an old host would register again without a word.
+    check_host_version(&host, &version)
+        .map_err(|text| RequestError::new(ErrorKind::Conflict, text))?;
     let id = HostId(array(&host.id, "a host id must have 16 bytes")?);
     let own = scope.clone();
     let load = move |context: &NodeContext| Ok(load_host_within(&context.meta(), id, &own)?);
@@ -105,8 +95,15 @@ pub(super) async fn register_host(
         // List numbers begin at 1, so the first lease always carries the assignments.
         seen: 0,
         load: None,
+        version,
     };
     renew_lease(context, scope, renewal).await
+}
+
+fn check_host_version(host: &Host, told: &str) -> Result<(), String> {
+    let version = infer_version(told, host.has_feature_of_0_8());
+    let name = format!("host {:.80}", host.name);
+    check_version(&name, version, "the store", "upgrade the host")
 }
 
 /// Refuses a second machine. A holder that has fallen silent may be the same machine after a boot.
@@ -129,13 +126,16 @@ pub(super) async fn renew_lease(
 ) -> OperationResult {
     let id = HostId(array(&r.host, "a host id has 16 bytes")?);
     let run = HostRun(array(&r.run, "the id of a run has 16 bytes")?);
-    let (seen, load) = (r.seen, r.load);
+    let (seen, load, version) = (r.seen, r.load, r.version);
     context
         .read_group(GroupId::META, move |context| {
             let host = load_host_within(&context.meta(), id, &scope)?;
-            let has_lease = host
-                .as_ref()
-                .is_some_and(|host| host_state(Some(host)).has_lease() && host.run == run.0[..]);
+            // An old host that has outlasted the store's upgrade has to register, and is told why.
+            let has_lease = host.as_ref().is_some_and(|host| {
+                host_state(Some(host)).has_lease()
+                    && host.run == run.0[..]
+                    && check_host_version(host, &version).is_ok()
+            });
             // Renew only after the read, so that a host that was declared lost is refused.
             if !has_lease || !context.leases.lock().renew(id, run, context.clock.now()) {
                 let text = format!("the lease of host {id} expired; register the host again");
@@ -155,8 +155,7 @@ pub(super) async fn renew_lease(
                 list,
                 assignments,
                 is_draining: host_state(host.as_ref()) == HostState::Draining,
-                lacks_features: context.features.is_agreed(Feature::Needs)
-                    && host.is_some_and(|host| host.features().is_empty()),
+                lacks_features: false,
             }))
         })
         .await
@@ -199,10 +198,8 @@ fn try_placing(
     request: &PlaceSandboxes,
     until: Duration,
 ) -> Result<Option<Vec<Placement>>, RequestError> {
-    let hosts = load_hosts_within(context, scope)?;
     let fleet = Fleet {
-        load: count_unreported(context, &hosts)?,
-        hosts,
+        hosts: load_hosts_within(context, scope)?,
         displaced: Vec::new(),
     };
     let term = find_led_meta(context).map(|meta| meta.term);
@@ -344,9 +341,6 @@ pub(super) async fn assign_sandbox(
     r: AssignSandbox,
 ) -> OperationResult {
     let id = parse_sandbox_id(&r.sandbox)?;
-    if !r.needs.is_empty() {
-        features::require(context, Feature::Needs).await?;
-    }
     let sandbox = r.sandbox.clone();
     let scope = match find_domain(context, id).await? {
         Some(domain) if !scope.includes(&domain) => {

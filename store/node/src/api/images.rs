@@ -5,15 +5,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidepool_proto::features::Feature;
-use tidepool_proto::wire::{ANSWER_BYTES, MAX_RECORD_NAME, WireError, request, response};
+use tidepool_proto::wire::{ANSWER_BYTES, MAX_RECORD_NAME, request, response};
 use tidepool_proto::{ErrorKind, GroupId};
 use tidepool_store_state_machine::{Command, DomainScope, ImageState, keys, op};
 
 use super::{DONE, OperationResult, choose_domain};
 use crate::cluster_time::read_uptime_ms;
 use crate::context::NodeContext;
-use crate::membership::features;
 use crate::named_images::ImageList;
 use crate::request_error::RequestError;
 use crate::storage::db::Value;
@@ -23,9 +21,6 @@ pub(super) async fn put_image(
     scope: DomainScope,
     r: request::PutImage,
 ) -> OperationResult {
-    if !r.replaces.is_empty() {
-        features::require(context, Feature::MovingTags).await?;
-    }
     let put = Command::from(op::Op::PutImage(r)).within(&scope);
     context.propose_adding(GroupId::META, put).await?;
     Ok(DONE)
@@ -130,7 +125,8 @@ async fn scan_images(
     limit: usize,
 ) -> OperationResult {
     if after.len().max(start.len()) > MAX_RECORD_NAME {
-        return Err(WireError::Field("a name is too long").into());
+        let text = format!("the name of an image has at most {MAX_RECORD_NAME} bytes");
+        return Err(RequestError::invalid(text));
     }
     context
         .read_group(GroupId::META, move |context| {

@@ -119,7 +119,7 @@ impl Api {
     /// Carries out a request of a turn for the host in this process. `None` after any failure.
     pub(crate) async fn answer_own_host(&self, scope: DomainScope, op: Op) -> Option<response::Op> {
         let context = &self.context;
-        if context.driver.is_stuck() || splits::is_routed_without_splits(context, &op) {
+        if context.driver.is_stuck() {
             return None;
         }
         context.counters.add_request();
@@ -204,9 +204,6 @@ impl Api {
             Op::ReadEvents(r) => events::read_events(context, scope, r).await,
             Op::ClaimCursor(r) => events::claim_cursor(context, scope, r).await,
             Op::ExchangeHealth(r) => self.health.exchange_health(context, scope, r).await,
-            op if splits::is_routed_without_splits(context, &op) => {
-                splits::pass_on(context, op).await
-            }
             Op::Pin(r) => chunks::pin_chunks(context, r).await,
             Op::Put(r) => chunks::put_chunks(context, r).await,
             Op::EndSession(r) => chunks::end_session(context, &self.session_end_permits, r).await,

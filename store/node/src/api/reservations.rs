@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use tidepool_proto::GroupId;
-use tidepool_proto::features::Feature;
 use tidepool_proto::wire::request::change_reservations::Change;
 use tidepool_proto::wire::request::{ChangeReservations, ReadReservations};
 use tidepool_proto::wire::response;
@@ -11,14 +10,12 @@ use tidepool_store_state_machine::{Command, DomainScope, keys, op};
 
 use super::{DONE, OperationResult, choose_domain};
 use crate::context::NodeContext;
-use crate::membership::features;
 
 pub(super) async fn change(
     context: &Arc<NodeContext>,
     scope: DomainScope,
     r: ChangeReservations,
 ) -> OperationResult {
-    features::require(context, Feature::Reservations).await?;
     // A release may have to replace the sealed row first, also on a full disk.
     let adds = matches!(r.change(), Change::Reserve | Change::Insist) && r.replaced.is_empty();
     let command = Command::from(op::Op::ChangeReservations(r)).within(&scope);

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use tidepool_proto::api::space::UsageKind;
-use tidepool_proto::features::Feature;
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{ErrorKind, GroupId, SandboxId};
 use tidepool_store_client::ExpiryFacts;
@@ -23,8 +22,6 @@ use super::{DONE, OperationResult, parse_sandbox_id};
 use crate::context::NodeContext;
 use crate::maintenance::integrity::CheckpointGuard;
 use crate::maintenance::upkeep::{list_image_marks, load_local_rules, load_scopes};
-use crate::membership::features;
-use crate::replication::driver::now_ms;
 use crate::request_error::RequestError;
 
 /// Attempts to remove a checkpoint while others edit the history of its sandbox.
@@ -80,12 +77,8 @@ pub(super) async fn remove_by_rule(
 
 async fn remove_checkpoints(
     context: &Arc<NodeContext>,
-    mut r: request::RemoveCheckpoints,
+    r: request::RemoveCheckpoints,
 ) -> OperationResult {
-    // An older node skips this field, so all must go without it.
-    r.turns = r
-        .turns
-        .filter(|_| context.features.is_agreed(Feature::Expiry));
     let group = context.shard_map.of_sandbox(&parse_sandbox_id(&r.sandbox)?);
     let op = op::Op::RemoveCheckpoints(r);
     context.propose_deleting(group, op).await?;
@@ -132,7 +125,6 @@ pub(super) async fn mark_stopped(
     r: request::MarkStopped,
 ) -> OperationResult {
     let id = parse_sandbox_id(&r.sandbox)?;
-    features::require(context, Feature::Expiry).await?;
     propose_to_shard(context, &scope, id, op::Op::MarkStopped(r)).await
 }
 
@@ -170,7 +162,6 @@ pub(super) async fn mark_asleep(
     r: request::MarkAsleep,
 ) -> OperationResult {
     let (id, own) = (parse_sandbox_id(&r.sandbox)?, scope.clone());
-    features::require(context, Feature::IdleExpiry).await?;
     let read = move |context: &NodeContext| load_rest(context, &own, id);
     let found = context.read_group(context.shard_map.of_sandbox(&id), read);
     if (found.await?).is_some_and(|(_, rest)| rest.kind == UsageKind::Sleeping) {
@@ -194,16 +185,10 @@ pub(super) async fn note_use(
         let history = load_scopes(&context.state_of(group), id, &sandbox)?;
         let rules = load_local_rules(context)?;
         let expire = rules.find_rule(&history).map(|rule| rule.expire);
-        let now_ms = if context.features.is_agreed(Feature::LastUse) {
-            context.time.read_stamp_ms()
-        } else {
-            Some(now_ms())
-        };
+        let now_ms = context.time.read_stamp_ms();
         Ok(rest.plan_use(&expire.unwrap_or_default(), now_ms))
     };
-    if context.features.is_agreed(Feature::IdleExpiry)
-        && let Some(lasts_ms) = context.read_group(group, plan).await?
-    {
+    if let Some(lasts_ms) = context.read_group(group, plan).await? {
         let mark = op::Op::MarkUse(op::MarkUse {
             sandbox: r.id,
             lasts_ms,
@@ -221,9 +206,8 @@ pub(super) async fn read_expiry(
     let read = move |context: &NodeContext| {
         let lists = context.named_images.copy_lists().into_values();
         let named = lists.filter(|_| r.after.is_empty());
-        let is_able = context.features.is_agreed(Feature::LastUse);
         Ok(ExpiryFacts {
-            time: context.time.read().filter(|_| is_able),
+            time: context.time.read(),
             changes: RuleChanges::load(&context.meta())?,
             named_images: named.flat_map(|list| list.names.clone()).collect(),
             image_marks: list_image_marks(context, &r.after)?,
@@ -274,16 +258,7 @@ pub(super) async fn set_retention_rules(
     context: &Arc<NodeContext>,
     r: request::SetRetentionRules,
 ) -> OperationResult {
-    let rules = RetentionRules::decode(&r.rules).map_err(|e| RequestError::invalid(e.0))?;
-    if r.rules != rules.encode() || rules.has_automatic() {
-        features::require(context, Feature::Expiry).await?;
-    }
-    if r.rules != rules.encode() || rules.has_idle_times() {
-        features::require(context, Feature::IdleExpiry).await?;
-    }
-    if rules.has_team_rule() {
-        features::require(context, Feature::TeamRules).await?;
-    }
+    RetentionRules::decode(&r.rules).map_err(|e| RequestError::invalid(e.0))?;
     let op = op::Op::SetRetentionRules(r);
     // A rule is the way out of a full disk.
     context.propose_deleting(GroupId::META, op).await?;

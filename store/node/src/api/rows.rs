@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use prost::Message;
 use tidepool_proto::GroupId;
-use tidepool_proto::features::Feature;
 use tidepool_proto::wire::request::{ReadRows, WriteRow};
 use tidepool_proto::wire::{self, ANSWER_BYTES, response};
 use tidepool_store_state_machine::{Command, DomainScope, keys, op};
@@ -12,7 +11,6 @@ use tidepool_store_state_machine::{Command, DomainScope, keys, op};
 use super::sandboxes::{propose_to_shard, sandbox_exists};
 use super::{DONE, OperationResult, choose_domain, parse_sandbox_id};
 use crate::context::NodeContext;
-use crate::membership::features;
 use crate::request_error::RequestError;
 use crate::storage::db::Value;
 
@@ -21,7 +19,6 @@ pub(super) async fn write_row(
     scope: DomainScope,
     r: WriteRow,
 ) -> OperationResult {
-    features::require(context, Feature::Rows).await?;
     if !r.sandbox.is_empty() {
         let id = parse_sandbox_id(&r.sandbox)?;
         return propose_to_shard(context, &scope, id, op::Op::WriteRow(r)).await;

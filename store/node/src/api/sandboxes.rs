@@ -533,7 +533,8 @@ pub(super) async fn find_turn_by_key(
 ) -> OperationResult {
     let id = parse_sandbox_id(&r.sandbox)?;
     if r.key.len() > MAX_KEY {
-        return Err(WireError::Field("an idempotency key is too long").into());
+        let text = format!("an idempotency key has at most {MAX_KEY} bytes");
+        return Err(RequestError::invalid(text));
     }
     let group = context.shard_map.of_sandbox(&id);
     context

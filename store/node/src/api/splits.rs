@@ -1,7 +1,7 @@
 //! Requests for chunks from clients that do not know where the chunks are: a split is moving them,
-//! their replicas are moving, or the client is of a release without splits.
+//! or their replicas are moving.
 //!
-//! `Api::dispatch` calls these handlers.
+//! `Api::dispatch` calls this handler.
 
 use std::sync::Arc;
 
@@ -10,33 +10,13 @@ use tidepool_proto::wire::{ANSWER_BYTES, request, split_names};
 use tidepool_proto::{ChunkName, ErrorKind};
 use tidepool_store_state_machine::placement::REPLICAS;
 
-use super::{OperationResult, chunks};
+use super::chunks;
 use crate::context::NodeContext;
 use crate::maintenance::splits::fetch_copies;
 use crate::request_error::RequestError;
 
 /// The most bodies that one answer takes from other nodes.
 const MAX_FETCHED: usize = 64;
-
-/// Whether the sender of an upload or a pin has chosen this node by the cluster's first shards.
-pub(super) fn is_routed_without_splits(context: &NodeContext, op: &request::Op) -> bool {
-    let follows_splits = match op {
-        request::Op::Pin(r) => r.follows_splits,
-        request::Op::Put(r) => r.follows_splits,
-        _ => true,
-    };
-    !follows_splits && context.shard_map.get().is_split()
-}
-
-/// Sends an upload or a pin to the leaders of its shards.
-pub(super) async fn pass_on(context: &NodeContext, mut op: request::Op) -> OperationResult {
-    match &mut op {
-        request::Op::Pin(r) => r.follows_splits = true,
-        request::Op::Put(r) => r.follows_splits = true,
-        _ => {}
-    }
-    Ok(context.client.call(op).await?)
-}
 
 /// Reads bodies. Where they may have moved, it takes those that this node lacks from other nodes.
 pub(super) async fn get_bodies(

@@ -1,13 +1,13 @@
 //! Finds out which features all members of the cluster have. See `docs/design/25-features.md`.
 //!
-//! Code that proposes a new command calls [`require`] or `AgreedFeatures::is_agreed` first.
+//! Code that proposes a command which 0.8 lacks calls `AgreedFeatures::is_agreed` first.
 //! `Node::start` spawns [`run`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidepool_proto::cluster::{Features, FeaturesRequest};
-use tidepool_proto::features::Feature;
+use tidepool_proto::cluster::{Features, FeaturesRequest, Join};
+use tidepool_proto::features::{FEATURES, LAST_USE, check_version, infer_version};
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{ErrorKind, NodeId};
 use tokio::task::JoinSet;
@@ -21,69 +21,34 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const STARTING_INTERVAL: Duration = Duration::from_millis(100);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The features of another member. `None` if it did not answer.
-type Report = (NodeId, Option<Features>);
-
-/// Lists the features on which this node seeks agreement. An agreement shuts older releases out, so
-/// a cluster that does not mend itself makes none on that.
-fn list_wanted(context: &NodeContext) -> Vec<Feature> {
-    let mut wanted = Feature::ALL.to_vec();
-    wanted.retain(|feature| *feature != Feature::Mending || context.mends);
-    wanted
-}
-
-/// Asks the other members until all wanted features are agreed.
+/// Asks the other members until all features are agreed.
 pub(crate) async fn run(context: Arc<NodeContext>) {
-    let wanted = list_wanted(&context);
-    while !wanted.iter().all(|f| context.features.is_agreed(*f)) {
-        if !matches!(cluster::load_state(&context), Ok(Some(_))) {
-            tokio::time::sleep(STARTING_INTERVAL).await;
-            continue;
-        }
+    while !FEATURES.iter().all(|name| context.features.is_agreed(name)) {
+        // A new node asks its seeds: nodes of 0.8 can send it the list only after an agreement.
+        let has_list = matches!(cluster::load_state(&context), Ok(Some(_)));
         if let Err(e) = refresh(&context).await {
             tracing::debug!(error = %e, "cannot compare the features of the nodes");
         }
-        tokio::time::sleep(INTERVAL).await;
+        let pause = if has_list {
+            INTERVAL
+        } else {
+            STARTING_INTERVAL
+        };
+        tokio::time::sleep(pause).await;
     }
 }
 
-/// Fails unless all members have a feature.
-pub(crate) async fn require(
-    context: &Arc<NodeContext>,
-    feature: Feature,
-) -> Result<(), RequestError> {
-    if context.features.is_agreed(feature) {
-        return Ok(());
-    }
-    let reports = refresh(context).await?;
-    if context.features.is_agreed(feature) {
-        return Ok(());
-    }
-    let name = feature.name();
-    let obstacles = reports.iter().filter_map(|(node, report)| match report {
-        None => Some(format!("node {node} does not respond")),
-        Some(report) if report.known.iter().any(|known| known == name) => None,
-        Some(_) => Some(format!("node {node} runs an older release")),
-    });
-    let obstacles = obstacles.collect::<Vec<_>>().join(", ");
-    if obstacles.is_empty() {
-        return Err(RequestError::retry(
-            "this node's list of nodes is not up to date; retry",
-        ));
-    }
-    let text = format!(
-        "all store nodes need the feature `{name}`, but {obstacles}; upgrade or remove those nodes"
-    );
-    Err(RequestError::new(ErrorKind::Conflict, text))
-}
-
-/// Refuses a new node that lacks an agreed feature. `known` are its features, separated by commas.
+/// Refuses a new node that is too old, or lacks an agreed feature.
 pub(crate) async fn check_new_node(
     context: &Arc<NodeContext>,
-    known: &str,
+    join: &Join,
 ) -> Result<(), RequestError> {
-    let is_known = |name: &str| known.split(',').any(|known| known == name);
-    if !Feature::ALL.iter().all(|feature| is_known(feature.name())) {
+    let is_known = |name: &str| join.features.split(',').any(|known| known == name);
+    let version = infer_version(&join.version, is_known(LAST_USE));
+    let remedy = "upgrade this machine before it joins";
+    check_version("the new store node", version, "the cluster", remedy)
+        .map_err(|text| RequestError::new(ErrorKind::Conflict, text))?;
+    if !FEATURES.iter().copied().all(is_known) {
         // Another member may have noticed the agreement first.
         refresh(context).await?;
     }
@@ -92,7 +57,7 @@ pub(crate) async fn check_new_node(
         None => Ok(()),
         Some(name) => Err(RequestError::new(
             ErrorKind::Conflict,
-            format!("the cluster uses the feature `{name}`; upgrade this machine before it joins"),
+            format!("the cluster uses the feature `{name}`; {remedy}"),
         )),
     }
 }
@@ -100,29 +65,26 @@ pub(crate) async fn check_new_node(
 /// Answers a request for this node's features.
 pub(crate) fn describe(context: &NodeContext) -> Result<response::Op, RequestError> {
     Ok(response::Op::Features(Features {
-        known: Feature::all_names(),
+        known: FEATURES.iter().map(ToString::to_string).collect(),
         agreed: context.features.names(),
         next_node: cluster::load_state(context)?.map_or(0, |state| state.next_node.0),
     }))
 }
 
 /// Asks all other members, and saves the features that turn out to be agreed.
-async fn refresh(context: &Arc<NodeContext>) -> Result<Vec<Report>, RequestError> {
+async fn refresh(context: &Arc<NodeContext>) -> Result<(), RequestError> {
     let next_node = cluster::load_state(context)?.map(|state| state.next_node);
     let mut queries = JoinSet::new();
     for (node, _) in cluster::list_others(context)? {
         let context = context.clone();
-        queries.spawn(async move { (node, ask_node(&context, node).await) });
+        queries.spawn(async move { ask_node(&context, node).await });
     }
-    let mut reports = queries.join_all().await;
-    reports.sort_by_key(|(node, _)| *node);
-    let agreed = find_agreed(&list_wanted(context), next_node, &reports);
+    let agreed = find_agreed(next_node, &queries.join_all().await);
     let save = move |context: &NodeContext| {
         let saved = context.features.add(agreed);
         saved.map_err(|e| RequestError::new(ErrorKind::Failed, e.to_string()))
     };
-    context.run_blocking(save).await?;
-    Ok(reports)
+    context.run_blocking(save).await
 }
 
 async fn ask_node(context: &NodeContext, node: NodeId) -> Option<Features> {
@@ -130,25 +92,23 @@ async fn ask_node(context: &NodeContext, node: NodeId) -> Option<Features> {
     let answer = tokio::time::timeout(ANSWER_TIMEOUT, context.client.call_node(node, op));
     match answer.await.ok()? {
         Ok(response::Op::Features(features)) => Some(features),
-        Err(e) if e.kind() == ErrorKind::Invalid => Some(Features::default()),
         _ => None,
     }
 }
 
-/// Returns the `wanted` features that all members have, and those of this release that a member
-/// knows to be agreed. `next_node` is from this node's list of nodes, if it has one.
-fn find_agreed(wanted: &[Feature], next_node: Option<NodeId>, reports: &[Report]) -> Vec<String> {
-    let answers = || reports.iter().filter_map(|(_, report)| report.as_ref());
+/// Returns the features that all members have, and those of this release that a member knows to be
+/// agreed. A silent member's report is `None`. `next_node` is from this node's list, if it has one.
+fn find_agreed(next_node: Option<NodeId>, reports: &[Option<Features>]) -> Vec<String> {
+    let answers = || reports.iter().flatten();
     // A newer list may have a member that was not asked.
     let has_all_answers = answers().count() == reports.len()
         && next_node.is_some_and(|next| answers().all(|report| report.next_node <= next.0));
-    let mut names = Feature::all_names();
-    names.retain(|name| {
-        let is_wanted = wanted.iter().any(|feature| feature.name() == name);
+    let is_agreed = |name: &String| {
         answers().any(|report| report.agreed.contains(name))
-            || (is_wanted && has_all_answers && answers().all(|report| report.known.contains(name)))
-    });
-    names
+            || (has_all_answers && answers().all(|report| report.known.contains(name)))
+    };
+    let names = FEATURES.iter().map(ToString::to_string);
+    names.filter(is_agreed).collect()
 }
 
 #[cfg(test)]
@@ -157,16 +117,14 @@ mod tests {
 
     #[test]
     fn feature_is_agreed_only_if_every_member_has_it() {
-        let all = Feature::all_names();
+        let all = Vec::from_iter(FEATURES.iter().map(ToString::to_string));
         let new = Features {
             known: all.clone(),
             agreed: Vec::new(),
             next_node: 4,
         };
-        let agreed_with = |third: Option<Features>| {
-            let reports = [(NodeId(2), Some(new.clone())), (NodeId(3), third)];
-            find_agreed(Feature::ALL, Some(NodeId(4)), &reports)
-        };
+        let agreed_with =
+            |third: Option<Features>| find_agreed(Some(NodeId(4)), &[Some(new.clone()), third]);
         assert_eq!(agreed_with(Some(new.clone())), all);
         assert!(agreed_with(Some(Features::default())).is_empty());
         assert!(agreed_with(None).is_empty());
@@ -175,17 +133,13 @@ mod tests {
             ..new.clone()
         };
         assert!(agreed_with(Some(knows_more_nodes)).is_empty());
-        assert!(find_agreed(Feature::ALL, None, &[]).is_empty());
-        assert_eq!(
-            find_agreed(&[Feature::Rows], Some(NodeId(2)), &[]),
-            ["rows"]
-        );
+        assert!(find_agreed(None, &[]).is_empty());
+        assert_eq!(find_agreed(Some(NodeId(2)), &[]), all);
 
         let witness = Features {
             agreed: all.clone(),
             ..new.clone()
         };
-        let reports = [(NodeId(2), Some(witness)), (NodeId(3), None)];
-        assert_eq!(find_agreed(&[], None, &reports), all);
+        assert_eq!(find_agreed(None, &[Some(witness), None]), all);
     }
 }

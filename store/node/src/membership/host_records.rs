@@ -2,11 +2,9 @@
 //!
 //! The API and the supervisor call these readers. They block, so they run on a blocking thread.
 
-use std::collections::BTreeMap;
-
 use tidepool_proto::hosts::{Assignment, Host};
 use tidepool_proto::{GroupId, HostId, SandboxId};
-use tidepool_store_state_machine::hosts::{decode_host, load_assignment, read_id};
+use tidepool_store_state_machine::hosts::{decode_host, load_assignment};
 use tidepool_store_state_machine::keys::{self, Table};
 
 use crate::context::NodeContext;
@@ -50,18 +48,6 @@ pub(crate) fn list_some_sandboxes(
         (context.db).scan_state(GroupId::META, &prefix, &from, collect)?;
     }
     Ok(sandboxes)
-}
-
-/// Counts the sandboxes of those hosts that take more, but report no load.
-pub(crate) fn count_unreported(
-    context: &NodeContext,
-    hosts: &[Host],
-) -> Result<BTreeMap<HostId, usize>, RequestError> {
-    let unreported =
-        (hosts.iter()).filter(|host| host.takes_sandboxes() && !host.knows_placement());
-    let ids = unreported.filter_map(|host| read_id(&host.id));
-    ids.map(|id| Ok((id, count_sandboxes(context, id)?)))
-        .collect()
 }
 
 /// Reads the records of all hosts.

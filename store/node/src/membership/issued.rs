@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidepool_proto::certificates::{IssuedCertificate, MAX_NAME};
-use tidepool_proto::features::Feature;
 use tidepool_proto::{ErrorKind, GroupId};
 use tidepool_store_client::ClientIdentity;
 use tidepool_store_client::certificate::CertificateFacts;
@@ -75,9 +74,7 @@ pub(crate) fn issue(
 pub(crate) async fn run(context: Arc<NodeContext>, data: PathBuf) {
     let dir = data.join(UNLISTED_DIR);
     loop {
-        if context.features.is_agreed(Feature::Certificates)
-            && let Err(e) = list_new_certificates(&context, &dir).await
-        {
+        if let Err(e) = list_new_certificates(&context, &dir).await {
             tracing::debug!(error = %e, "cannot list new certificates yet");
         }
         tokio::time::sleep(INTERVAL).await;

@@ -17,7 +17,8 @@ use bytes::Bytes;
 use tidepool_proto::certificates::SPOT_TOKEN_NAME;
 use tidepool_proto::cluster::{Join, Joined, MAX_NODES};
 use tidepool_proto::codec::{Reader, Writer};
-use tidepool_proto::features::Feature;
+use tidepool_proto::features::FEATURES;
+use tidepool_proto::release::VERSION;
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{ErrorKind, GroupId, NodeId};
 use tidepool_store_client::{Client, ClientConfig, ClientIdentity};
@@ -145,7 +146,6 @@ async fn issue_for_hosts(
 ) -> Result<ClientIdentity, RequestError> {
     let domain = domain.parse();
     let role = Role::Host(domain.map_err(|_| RequestError::invalid("invalid domain"))?);
-    features::require(context, Feature::Certificates).await?;
     let identity = context.pki.issue_named(role, SPOT_TOKEN_NAME, ttl);
     let identity = identity.map_err(server_error)?;
     let record = describe_issued(&identity.cert).map_err(server_error)?;
@@ -166,8 +166,8 @@ pub(crate) async fn admit_new_node(
         .strip_prefix("token-")
         .and_then(|hex| u128::from_str_radix(hex, 16).ok())
         .ok_or_else(|| RequestError::invalid("the certificate does not name a token"))?;
+    features::check_new_node(context, &r).await?;
     let csr = SigningRequest::read(&r.csr).map_err(|e| RequestError::invalid(e.to_string()))?;
-    features::check_new_node(context, &r.features).await?;
     let add = op::Op::AddNode(op::AddNode {
         token: Bytes::copy_from_slice(&token.to_be_bytes()),
         key: Bytes::copy_from_slice(&csr.key_hash()),
@@ -233,7 +233,8 @@ pub(crate) async fn join_cluster(
         csr: SigningRequest::create(&key)?.into(),
         addr: addr.to_string(),
         zone: zone.to_owned(),
-        features: Feature::all_names().join(","),
+        features: FEATURES.join(","),
+        version: VERSION.into(),
     });
     let joined = match client.call(join).await {
         Ok(response::Op::Joined(joined)) => joined,

@@ -17,6 +17,7 @@ pub(crate) mod join;
 pub(crate) mod member;
 pub(crate) mod moved_nodes;
 pub(crate) mod pki;
+pub(crate) mod releases;
 pub(crate) mod removal;
 pub(crate) mod renewal;
 pub(crate) mod secret;

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidepool_basics::tasks;
-use tidepool_proto::features::Feature;
 use tidepool_proto::hosts::{Host, HostState};
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{GroupId, HostId, SandboxId};
@@ -21,7 +20,7 @@ use tidepool_store_state_machine::supervisor::{self, displaces_sandboxes};
 use tidepool_store_state_machine::{Command, op, read_domain};
 use tokio::task::JoinSet;
 
-use super::host_records::{count_unreported, list_assignments, list_some_sandboxes, load_hosts};
+use super::host_records::{list_assignments, list_some_sandboxes, load_hosts};
 use crate::context::NodeContext;
 use crate::request_error::RequestError;
 
@@ -85,7 +84,7 @@ async fn propose_all(
 ) -> Result<(), RequestError> {
     let mut proposals = JoinSet::new();
     for op in commands {
-        let (context, command) = (context.clone(), keep_drain(context, op.clone()));
+        let (context, command) = (context.clone(), op.clone());
         proposals.spawn(async move {
             let proposed = context.propose_here(GroupId::META, Command::from(command));
             proposed.await.map(|_| op)
@@ -105,21 +104,10 @@ async fn propose_all(
     result
 }
 
-/// Turns the loss of a host into the command that keeps its drain, once all nodes know that.
-fn keep_drain(context: &NodeContext, planned: op::Op) -> op::Op {
-    match planned {
-        op::Op::SetHostState(lost) if context.features.is_agreed(Feature::LastingDrains) => {
-            let (host, run) = (lost.host, lost.run);
-            op::Op::LoseHost(op::LoseHost { host, run })
-        }
-        other => other,
-    }
-}
-
 fn log_change(context: &Arc<NodeContext>, fleet: &Fleet, done: op::Op) {
     let find_host = |id: &[u8]| fleet.hosts.iter().find(|host| host.id == id);
     let (id, kind, news) = match done {
-        op::Op::SetHostState(c) => (c.host, "host.lost", "is lost: its lease has expired"),
+        op::Op::LoseHost(c) => (c.host, "host.lost", "is lost: its lease has expired"),
         op::Op::ForgetHost(c) => (c.host, "host.forgotten", "stayed lost, and is forgotten"),
         op::Op::AssignSandbox(c) => {
             let host = find_host(&c.host).map(|host| host.name.clone());
@@ -199,13 +187,5 @@ fn complete_fleet(context: &NodeContext, hosts: Vec<Host>) -> Result<Fleet, Requ
         let assignment = load_assignment(&context.meta(), id)?;
         displaced.extend(assignment.filter(|a| !a.holder.is_empty() || !a.wanted));
     }
-    let load = match displaced.is_empty() {
-        true => Default::default(),
-        false => count_unreported(context, &hosts)?,
-    };
-    Ok(Fleet {
-        hosts,
-        load,
-        displaced,
-    })
+    Ok(Fleet { hosts, displaced })
 }

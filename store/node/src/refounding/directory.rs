@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use tidepool_proto::features::Feature;
 use tidepool_proto::{ChunkName, GroupId, NodeId};
 use tidepool_store_raft::{DiskOp, LoadedLog};
 use tidepool_store_refounding::{RowVisitor, Survivor};
@@ -23,7 +22,6 @@ const LAST_GROUP: u32 = 4096;
 pub(super) struct Directory {
     pub(super) path: PathBuf,
     pub(super) identity: Identity,
-    features: AgreedFeatures,
     db: Db,
     bodies: Segments,
 }
@@ -32,7 +30,7 @@ impl Directory {
     pub(super) fn open(path: &Path) -> Result<Self, StoreError> {
         let identity = Identity::require(path)?;
         // A log with commands of a newer release must not be applied here.
-        let features = AgreedFeatures::load(path)?;
+        AgreedFeatures::load(path)?;
         if !path.join("db").exists() {
             let text = format!("the database in {} is lost", path.display());
             return Err(StoreError::Damaged(text));
@@ -43,7 +41,6 @@ impl Directory {
         Ok(Self {
             path: path.to_owned(),
             identity,
-            features,
             db,
             bodies,
         })
@@ -66,10 +63,6 @@ impl Directory {
 }
 
 impl Survivor for Directory {
-    fn is_agreed(&self, feature: Feature) -> bool {
-        self.features.is_agreed(feature)
-    }
-
     fn node(&self) -> NodeId {
         self.identity.node
     }

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
-use tidepool_proto::features::Feature;
+use tidepool_proto::features::FEATURES;
 
 use crate::error::StoreError;
 use crate::storage::files;
@@ -30,8 +30,7 @@ impl AgreedFeatures {
             Err(e) if e.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
             Err(e) => return Err(StoreError::io(path, e)),
         };
-        let known = Feature::all_names();
-        if let Some(name) = names.iter().find(|name| !known.contains(name)) {
+        if let Some(name) = names.iter().find(|name| !FEATURES.contains(&name.as_str())) {
             return Err(StoreError::Config(format!(
                 "the cluster of {} uses the feature `{name}`; install a newer release",
                 data.display()
@@ -41,8 +40,8 @@ impl AgreedFeatures {
         Ok(Self { path, names })
     }
 
-    pub(crate) fn is_agreed(&self, feature: Feature) -> bool {
-        self.names.lock().contains(feature.name())
+    pub(crate) fn is_agreed(&self, feature: &str) -> bool {
+        self.names.lock().contains(feature)
     }
 
     pub(crate) fn names(&self) -> Vec<String> {

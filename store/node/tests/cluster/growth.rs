@@ -80,24 +80,10 @@ const DRY_RUN: request::GcRun = request::GcRun {
     without: Bytes::new(),
 };
 
-/// Uploads and reads as a release without splits does: at nodes that need not have the shards.
-async fn check_old_client(client: &Client) {
-    let chunks: Chunks = (0..16).map(|n| chunk(9_000_000 + n, 500)).collect();
-    let (lens, bodies) = join_bodies(chunks.iter().map(|(_, body)| body));
-    let names = join_names(&list_names(&chunks));
-    let put = request::Op::Put(request::Put {
-        session: vec![3; 16].into(),
-        ttl_ms: 1,
-        names: names.clone(),
-        lens,
-        bodies: bodies.clone(),
-        follows_splits: false,
-    });
-    let answer = client.call_node(NodeId(1), put).await.unwrap();
-    assert!(
-        matches!(&answer, response::Op::Put(put) if put.stored + put.present == 16),
-        "{answer:?}"
-    );
+/// Reads as a client with an outdated map does: at a node that need not have the shards.
+async fn check_read_at_any_node(client: &Client, chunks: &[(ChunkName, Bytes)]) {
+    let (_, bodies) = join_bodies(chunks.iter().map(|(_, body)| body));
+    let names = join_names(&list_names(chunks));
     let get = request::Op::Get(request::Get {
         names,
         verify: false,
@@ -141,7 +127,7 @@ async fn store_grows_from_three_to_eight_nodes_under_load_and_all_hold_a_fair_sh
         shares.iter().all(|share| share.abs_diff(fair) < fair / 5),
         "{shares:?}"
     );
-    check_old_client(&client).await;
+    check_read_at_any_node(&client, &stored[..16]).await;
 
     // The first node comes back with the new shards, and any one node may be missing.
     let addr = nodes[&1].local_addr();

@@ -56,7 +56,7 @@ impl LeaderContact {
             self.has_known_leader = true;
             Duration::ZERO
         } else if is_vote(message) {
-            // The vote of an older node tells nothing.
+            // A vote without a valid silence counts as none, which gives full leases.
             let millis = message.context.as_slice().try_into();
             Duration::from_millis(millis.map_or(0, u64::from_le_bytes))
         } else {

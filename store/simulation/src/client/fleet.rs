@@ -69,7 +69,10 @@ impl HostDaemon<'_> {
             addr: "10.0.0.1:1".into(),
             ..Host::default()
         };
-        let register = Op::RegisterHost(RegisterHost { host: Some(host) });
+        let register = Op::RegisterHost(RegisterHost {
+            host: Some(host),
+            ..RegisterHost::default()
+        });
         self.client.propose(GroupId::META, register).await.map(drop)
     }
 

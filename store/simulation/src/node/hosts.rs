@@ -2,9 +2,8 @@
 //!
 //! The node drives the production `supervisor` from its ticks. `client::fleet` renews the leases.
 
-use std::collections::BTreeMap;
-
-use tidepool_proto::hosts::{Assignment, HostState, LEASE};
+use tidepool_proto::hosts::{Assignment, LEASE};
+use tidepool_proto::placement::{HostLoad, derive_ticket};
 use tidepool_proto::{GroupId, HostId, HostRun, SandboxId};
 use tidepool_store_raft::{Input, MultiRaftError};
 use tidepool_store_state_machine::hosts::{
@@ -43,7 +42,7 @@ impl Node {
         };
         for command in supervisor::plan(&fleet, &mut self.leases, self.uptime) {
             let lost = match &command {
-                Op::SetHostState(lost) => lost.run.as_ref().try_into().ok().map(HostRun),
+                Op::LoseHost(lost) => lost.run.as_ref().try_into().ok().map(HostRun),
                 _ => None,
             };
             self.propose(
@@ -68,6 +67,13 @@ impl Node {
         if !has_lease || !self.leases.renew(host, run, self.uptime) {
             return Ok(Answer::NoLease);
         }
+        let tickets = assignments.iter().map(|a| derive_ticket(&a.sandbox));
+        let load = HostLoad {
+            sandboxes: assignments.len() as u32,
+            tickets: tickets.collect(),
+            ..HostLoad::default()
+        };
+        self.leases.loads.accept_report(host, load, self.uptime);
         Ok(Answer::Lease {
             length_us: LEASE.as_micros() as u64,
             assignments,
@@ -92,19 +98,11 @@ fn load_fleet(replica: &Replica) -> RequestResult<Fleet> {
         let host = decode_host(row).map_err(|_| RequestError::Unreadable)?;
         fleet.hosts.push(host);
     }
-    let mut load = BTreeMap::new();
-    let mut displaced = list_assignments(replica, NO_HOST)?;
+    fleet.displaced = list_assignments(replica, NO_HOST)?;
     for host in &fleet.hosts {
-        let Some(id) = read_id(&host.id) else {
-            continue;
-        };
-        let assignments = list_assignments(replica, id)?;
-        if host_state(Some(host)) == HostState::Active {
-            load.insert(id, assignments.len());
-        } else {
-            displaced.extend(assignments);
+        if let Some(id) = read_id(&host.id).filter(|_| supervisor::displaces_sandboxes(host)) {
+            fleet.displaced.extend(list_assignments(replica, id)?);
         }
     }
-    (fleet.load, fleet.displaced) = (load, displaced);
     Ok(fleet)
 }

@@ -106,7 +106,6 @@ impl Node {
             term,
             cluster,
             views: BTreeMap::new(),
-            has_feature: true,
         });
         self.accept_view(own, began, self.describe_view());
     }

@@ -120,7 +120,7 @@ fn choose_needs(
         &c.needs
     };
     let host = load_host(state, host)?.unwrap_or_default();
-    // A host checks the needs in its own claim. Its features may not be stored yet.
+    // A host checks the needs in its own claim. Raft logs have claims of hosts without features.
     let is_checked = c.only_free && !c.needs.is_empty() && host.features().is_empty();
     match check_needs(needs, &host.name, host.features()) {
         Err(why) if !is_checked => refuse(ErrorKind::Conflict, why),

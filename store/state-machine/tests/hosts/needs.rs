@@ -5,11 +5,11 @@ use std::time::Duration;
 use tidepool_proto::hosts::HostProfile;
 use tidepool_proto::{ErrorKind, HostId};
 use tidepool_store_state_machine::hosts::load_host;
-use tidepool_store_state_machine::leases::{Fleet, Leases};
+use tidepool_store_state_machine::leases::Fleet;
 use tidepool_store_state_machine::op::{AssignSandbox, LoseHost, Op};
 use tidepool_store_state_machine::supervisor::plan;
 
-use super::{Memory, SANDBOX, assign, id, register, stop};
+use super::{Memory, SANDBOX, assign, hear_second_host, id, register, stop};
 
 fn declare(host: u8, features: &str) -> Op {
     let mut command = register(host, host);
@@ -43,9 +43,8 @@ fn failover_waits_for_a_host_with_all_features() {
     let fleet = Fleet {
         hosts: vec![load(1), load(2)],
         displaced: vec![meta.assignment()],
-        ..Fleet::default()
     };
-    assert_eq!(plan(&fleet, &mut Leases::default(), Duration::ZERO), []);
+    assert_eq!(plan(&fleet, &mut hear_second_host(), Duration::ZERO), []);
     meta.run(declare(2, "c b a")).unwrap();
     meta.run(meta.plan_failover()).unwrap();
     assert_eq!(meta.assignment().holder, id(2));

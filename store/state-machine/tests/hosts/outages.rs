@@ -34,13 +34,13 @@ impl Leader {
             let fleet = Fleet {
                 hosts: vec![load(1), load(2)],
                 displaced: vec![self.meta.assignment()],
-                ..Fleet::default()
             };
             self.leases.excuse_own_stall(self.now);
             let commands = plan(&fleet, &mut self.leases, self.now);
             for &n in living {
                 let run = HostRun(load(n).run.as_ref().try_into().unwrap());
                 assert!(self.leases.renew(HostId([n; 16]), run, self.now));
+                (self.leases.loads).accept_report(HostId([n; 16]), Default::default(), self.now);
             }
             for command in commands {
                 self.meta.run(command).unwrap();

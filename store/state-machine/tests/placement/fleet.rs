@@ -262,7 +262,9 @@ impl Cluster {
         self.count_work();
         for command in plan(&self.fleet, &mut self.leases, self.now) {
             match command {
-                Op::SetHostState(c) => self.fleet.hosts[decode_id(&c.host)].state = c.state,
+                Op::LoseHost(c) => {
+                    self.fleet.hosts[decode_id(&c.host)].state = HostState::Lost.code();
+                }
                 Op::AssignSandbox(c) => self.assign(decode_id(&c.sandbox), decode_id(&c.host)),
                 other => panic!("{other:?}"),
             }

@@ -34,7 +34,8 @@ impl HeldRoots {
             return Ok(());
         }
         if holds.len() >= MAX_HOLDS {
-            return Err(RequestError::invalid("too many backups hold chunks"));
+            let text = format!("backups have reached the limit of {MAX_HOLDS} holds on chunks");
+            return Err(RequestError::invalid(text));
         }
         let renewed = Instant::now();
         holds.insert(token, Hold { renewed, roots });

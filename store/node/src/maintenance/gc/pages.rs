@@ -64,7 +64,7 @@ pub(crate) async fn query_links(
     Ok(query_links_and_lens(context, group, names).await?.0)
 }
 
-/// As [`query_links`], with the lengths of the bodies. A node before 0.7 tells none.
+/// As [`query_links`], with the lengths of the bodies.
 pub(super) async fn query_links_and_lens(
     context: &Arc<NodeContext>,
     group: GroupId,

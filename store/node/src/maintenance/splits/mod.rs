@@ -10,7 +10,6 @@ mod mover;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidepool_proto::features::Feature;
 use tidepool_proto::{GcRound, GroupId};
 use tidepool_store_state_machine::{ClusterState, SplitPhase, op, placement};
 
@@ -65,7 +64,7 @@ async fn add_shards(context: &NodeContext, state: &ClusterState) -> Result<(), R
     let living = ids.filter(|id| *id == context.node_id || connected.contains(id));
     // A new shard with two dead nodes could not start, and would hold up the split.
     let needed = (active.len() - 1).max(placement::REPLICAS + 1);
-    if living.count() < needed || !context.features.is_agreed(Feature::Splits) {
+    if living.count() < needed {
         return Ok(());
     }
     let add = op::Op::AddShards(op::Split { shards });

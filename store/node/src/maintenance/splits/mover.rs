@@ -10,7 +10,7 @@ use tidepool_proto::wire::{MAX_PUT_BYTES, join_names};
 use tidepool_proto::{ChunkName, GroupId, SessionId};
 use tidepool_store_raft::Members as _;
 use tidepool_store_state_machine::keys::{self, Table};
-use tidepool_store_state_machine::{ChunkShare, ChunkState, ShardMap, op};
+use tidepool_store_state_machine::{ChunkShare, ChunkState, MAX_SHARDS, ShardMap, op};
 
 use super::copies::{fetch_copies, find_missing_chunks};
 use crate::context::NodeContext;
@@ -43,7 +43,9 @@ pub(super) async fn move_chunks(
     let narrow = op::Op::NarrowShard(step);
     context.propose_here(group, narrow.into()).await?;
     // Not this node's map: by an older one, each chunk would seem to have arrived already.
-    let map = ShardMap::new(shards).ok_or_else(|| RequestError::invalid("too many shards"))?;
+    let map = ShardMap::new(shards).ok_or_else(|| {
+        RequestError::invalid(format!("{shards} shards; the limit is {MAX_SHARDS}"))
+    })?;
     let mut moved = 0;
     let mut next = Some(keys::table(Table::Chunk));
     while let Some(after) = next {

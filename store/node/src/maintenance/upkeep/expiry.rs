@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tidepool_proto::api::space::UsageKind;
-use tidepool_proto::features::Feature;
 use tidepool_proto::turn::TurnRecord;
 use tidepool_proto::{GcRound, GroupId, SandboxId, TurnNo};
 use tidepool_store_client::event_queue::NewEvent;
@@ -100,10 +99,6 @@ impl Expirer {
 
     async fn run_pass(&self, completed: &mut Completed) -> Result<(), RequestError> {
         let context = &self.context;
-        // Before that agreement, uses go unnoted, and ages rest on one clock.
-        if !context.features.is_agreed(Feature::LastUse) {
-            return Ok(());
-        }
         let rules = context.run_blocking(load_local_rules).await?;
         let mut expiries = rules.rules.iter().map(|rule| rule.expire);
         let has_rule = expiries.any(|expire| expire.turns_ms > 0 || expire.removes_sandboxes());

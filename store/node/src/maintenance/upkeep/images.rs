@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tidepool_proto::api::unqualify_image_name;
-use tidepool_proto::features::Feature;
 use tidepool_proto::{DomainId, GroupId};
 use tidepool_store_client::event_queue::NewEvent;
 use tidepool_store_client::operator::histories::FetchedHistory;
@@ -124,8 +123,7 @@ fn plan_commands(
         return Ok(commands);
     }
     let changes = RuleChanges::load(&meta)?;
-    let is_able = context.features.is_agreed(Feature::LastUse);
-    let time = context.time.read().filter(|_| is_able);
+    let time = context.time.read();
     let uptime_ms = read_uptime_ms();
     loop {
         let page = meta.read_page(&keys::table(Table::Image), &after, PAGE)?;

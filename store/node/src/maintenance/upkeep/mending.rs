@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use tidepool_proto::api::health::{Condition, ConditionKind};
 use tidepool_proto::api::store::UpkeepReport;
 use tidepool_proto::cluster::NodeState;
-use tidepool_proto::features::Feature;
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{DomainId, GroupId, NodeId};
 use tidepool_store_client::event_queue::NewEvent;
@@ -133,7 +132,6 @@ impl Mending {
             term,
             cluster,
             views,
-            has_feature: context.features.is_agreed(Feature::Mending),
         };
         // A leader that does not even hear itself knows nothing about the others.
         let is_sound = survey.views.contains_key(&context.node_id);
@@ -228,11 +226,6 @@ async fn add_releases_and_space(context: &NodeContext, views: &mut BTreeMap<Node
 /// Returns the reason for a wait, and the action that ends the wait.
 fn describe_obstacle(obstacle: Obstacle) -> (String, &'static str) {
     match obstacle {
-        Obstacle::NoFeature => (
-            "a node runs an older release, or has been silent since `replace-node-after` was set"
-                .into(),
-            "upgrade all store nodes, or replace the silent node by hand",
-        ),
         Obstacle::Upgrade => (
             "the other store nodes do not all report the same release".into(),
             "finish the upgrade",

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use tidepool_proto::api::health::{Condition, ConditionKind};
 use tidepool_proto::api::store::ExpiryPause;
-use tidepool_proto::features::Feature;
 use tidepool_store_client::operator::health::{CLOCK_REMEDY, describe_wrong_clock};
 use tidepool_store_state_machine::deadline::PAUSE_MS;
 use tidepool_store_state_machine::retention::RetentionRules;
@@ -23,7 +22,6 @@ pub(super) fn find_pause(
         return Ok(None);
     }
     let (cause, left_ms) = match context.time.read() {
-        _ if !context.features.is_agreed(Feature::LastUse) => ("upgrade", None),
         None => ("no_agreed_time", None),
         Some(time) => {
             let by_outage = longest_ms.saturating_sub(time.steady_ms);

@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use tidepool_proto::api::retention::{Keep, Scope, SetRule};
-use tidepool_proto::features::Feature;
 use tidepool_proto::{GroupId, SandboxId};
 use tidepool_store_client::SandboxRecord;
 use tidepool_store_client::operator::histories::{
@@ -141,7 +140,6 @@ impl Retainer {
         let load = |context: &NodeContext| Ok(RuleChanges::load(&context.meta())?);
         if let Some(now_ms) = context.time.read_stamp_ms()
             && context.run_blocking(load).await?.lacks_time(now_ms)
-            && context.features.is_agreed(Feature::LastUse)
         {
             let mark = op::Op::MarkRules(op::MarkRules {});
             context.propose_deleting(GroupId::META, mark).await?;

@@ -15,8 +15,10 @@ use tidepool_basics::tasks;
 use tidepool_proto::{ChunkName, NodeId};
 use tidepool_store_client::transport;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use super::requests::request_version;
 use super::stream::{self, Inbox};
 use super::{dial, push};
 
@@ -175,8 +177,47 @@ impl Peers {
         }
     }
 
-    /// Uses a connection to a peer until it ends. It replaces an older connection.
+    /// Uses a connection to a peer until it ends, unless the peer's version is refused.
     pub(crate) async fn run(&self, peer: NodeId, connection: Connection) {
+        let (admission, admitted) = watch::channel(false);
+        // The peer asks for this node's version meanwhile, so its streams are read from the start.
+        let receiving = stream::receive_streams(&connection, peer, &self.pool.inbox, admitted);
+        let sending = async {
+            if let Err(why) = self.admit_peer(peer, &connection).await {
+                connection.close(0u32.into(), why.as_bytes());
+                return why;
+            }
+            admission.send_replace(true);
+            self.send_queued(peer, &connection).await
+        };
+        let why = tokio::select! {
+            why = sending => why,
+            why = receiving => why,
+        };
+        connection.close(0u32.into(), b"done");
+        if *admission.borrow() {
+            tracing::info!(peer = peer.0, %why, "disconnected from node");
+        }
+        let mut connections = self.lock();
+        let is_same = |p: &Peer| p.connection.stable_id() == connection.stable_id();
+        if connections.peers.get(&peer).is_some_and(is_same) {
+            connections.peers.remove(&peer);
+        }
+    }
+
+    async fn admit_peer(&self, peer: NodeId, connection: &Connection) -> Result<(), String> {
+        let version = tokio::time::timeout(REQUEST_TIMEOUT, request_version(connection)).await;
+        let version = version.map_err(|e| e.to_string())??;
+        let admitted = self.pool.inbox.admit(peer, &version);
+        if admitted.is_err() {
+            // The dialer connects again as soon as this connection ends.
+            tokio::time::sleep(LONGEST_RETRY).await;
+        }
+        admitted
+    }
+
+    /// Replaces an older connection to a peer, and sends on this one. Returns why that ended.
+    async fn send_queued(&self, peer: NodeId, connection: &Connection) -> String {
         let (messages, message_queue) = unbounded_channel();
         let (pushes, push_queue) = unbounded_channel();
         let waiting_bytes = Arc::new(AtomicU64::new(0));
@@ -184,7 +225,7 @@ impl Peers {
         {
             let mut connections = self.lock();
             if connections.closed {
-                return connection.close(0u32.into(), b"stopping");
+                return "stopping".into();
             }
             let new = Peer {
                 connection: connection.clone(),
@@ -200,18 +241,9 @@ impl Peers {
         tracing::info!(peer = peer.0, addr = %connection.remote_address(), "connected to node");
         let sending = stream::send_control(connection.clone(), message_queue, waiting_bytes);
         let pushing = push::send_pushes(connection.clone(), push_queue, pushing_bytes);
-        let receiving = stream::receive_streams(&connection, peer, &self.pool.inbox);
-        let why = tokio::select! {
+        tokio::select! {
             why = sending => why,
             why = pushing => why,
-            why = receiving => why,
-        };
-        connection.close(0u32.into(), b"done");
-        tracing::info!(peer = peer.0, %why, "disconnected from node");
-        let mut connections = self.lock();
-        let is_same = |p: &Peer| p.connection.stable_id() == connection.stable_id();
-        if connections.peers.get(&peer).is_some_and(is_same) {
-            connections.peers.remove(&peer);
         }
     }
 

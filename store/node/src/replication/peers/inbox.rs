@@ -9,6 +9,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use tidepool_basics::tasks;
 use tidepool_proto::body::check;
+use tidepool_proto::release::VERSION;
 use tidepool_proto::wire::split_bodies;
 use tidepool_proto::{ChunkName, GroupId, NodeId};
 use tidepool_store_raft::Envelope;
@@ -17,6 +18,7 @@ use super::messages::{PeerQuery, PeerRequest};
 use super::push::{IncomingPush, IncomingPushes};
 use super::requests::answer_bodies;
 use super::stream::Inbox;
+use crate::membership::releases::ReleaseGate;
 use crate::replication::driver::DriverHandle;
 use crate::stats::Counters;
 use crate::storage::bodies::LocalBodies;
@@ -28,6 +30,7 @@ const MAX_INLINE_CHECK: usize = 256 << 10;
 
 /// The [`Inbox`] of a running node.
 pub(crate) struct PeerInbox {
+    pub(crate) release_gate: Arc<ReleaseGate>,
     pub(crate) db: Db,
     pub(crate) shard_map: SharedShardMap,
     pub(crate) bodies: LocalBodies,
@@ -98,11 +101,11 @@ impl PeerInbox {
                 let page = self.driver.read_snapshot_page(request).await?;
                 Ok(page.encode_to_vec().into())
             }
+            Some(PeerQuery::Version(_)) => Ok(Bytes::from_static(VERSION.as_bytes())),
             None => {
                 self.counters.add_refused();
                 Err(format!(
-                    "store node {} does not know this query; upgrade the node",
-                    env!("CARGO_PKG_VERSION")
+                    "store node {VERSION} does not know this query; upgrade the node"
                 ))
             }
         }
@@ -110,6 +113,10 @@ impl PeerInbox {
 }
 
 impl Inbox for PeerInbox {
+    fn admit(&self, peer: NodeId, version: &str) -> Result<(), String> {
+        self.release_gate.admit(peer, version)
+    }
+
     fn deliver(&self, from: NodeId, messages: Vec<Bytes>) {
         let mut envelopes = Vec::with_capacity(messages.len());
         for message in messages {

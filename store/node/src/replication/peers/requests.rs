@@ -1,21 +1,33 @@
-//! Requests between nodes for bodies: how a node answers one, and how it sends one.
+//! Requests between nodes for bodies and versions: how a node answers one, and how it sends one.
 //!
-//! `inbox` answers, `transport` sends.
+//! `inbox` answers, `transport` and `connections` send.
 
 use bytes::Bytes;
 use prost::Message as _;
+use quinn::Connection;
 use tidepool_proto::body::check;
+use tidepool_proto::texts::read_node_version;
 use tidepool_proto::wire::{
     ANSWER_BYTES, MAX_NAMES, join_bodies, join_names, split_bodies, split_names,
 };
 use tidepool_proto::{ChunkName, NodeId};
 use tidepool_store_state_machine::keys;
 
-use super::Peers;
-use super::messages::{BodiesAnswer, BodiesRequest, PeerQuery, PeerRequest};
+use super::messages::{BodiesAnswer, BodiesRequest, PeerQuery, PeerRequest, VersionRequest};
+use super::{Peers, stream};
 use crate::replication::raft_log;
 use crate::storage::bodies::LocalBodies;
 use crate::storage::db::{Db, DbError};
+
+/// Asks for the version at the other end of a connection. It is empty if the answer has none.
+pub(super) async fn request_version(connection: &Connection) -> Result<String, String> {
+    let query = Some(PeerQuery::Version(VersionRequest {}));
+    let request = PeerRequest { query }.encode_to_vec();
+    Ok(match stream::request(connection, request.into()).await? {
+        Ok(version) => String::from_utf8_lossy(&version).into_owned(),
+        Err(refusal) => read_node_version(&refusal).unwrap_or_default().to_owned(),
+    })
+}
 
 /// Answers a request with as many bodies as fit.
 pub(super) fn answer_bodies(

@@ -17,6 +17,7 @@ use tidepool_proto::NodeId;
 use tidepool_proto::wire::{MAX_FRAME, WireError};
 use tidepool_store_client::frame::{self, FrameError};
 use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -40,6 +41,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Handles everything that arrives from other nodes.
 pub(crate) trait Inbox: Send + Sync + 'static {
+    /// Decides whether this node exchanges control messages with a peer of this version.
+    fn admit(&self, peer: NodeId, version: &str) -> Result<(), String>;
     /// Handles control messages of a peer, in order.
     fn deliver(&self, from: NodeId, messages: Vec<Bytes>);
     /// Answers a request.
@@ -109,17 +112,19 @@ pub(super) async fn send_control(
 }
 
 /// Receives streams until the connection ends or violates the protocol. Returns why it ended.
+/// Control messages wait until the peer is `admitted`.
 pub(super) async fn receive_streams(
     connection: &Connection,
     from: NodeId,
     inbox: &Arc<dyn Inbox>,
+    admitted: watch::Receiver<bool>,
 ) -> String {
     let mut streams: JoinSet<Result<(), String>> = JoinSet::new();
     loop {
         tokio::select! {
             stream = connection.accept_bi() => match stream {
                 Ok((send, recv)) => {
-                    streams.spawn(receive_stream(send, recv, from, inbox.clone()));
+                    streams.spawn(receive_stream(send, recv, from, inbox.clone(), admitted.clone()));
                 }
                 Err(e) => return e.to_string(),
             },
@@ -140,6 +145,7 @@ async fn receive_stream(
     mut recv: RecvStream,
     from: NodeId,
     inbox: Arc<dyn Inbox>,
+    mut admitted: watch::Receiver<bool>,
 ) -> Result<(), String> {
     let mut kind = [0];
     if recv.read_exact(&mut kind).await.is_err() {
@@ -153,7 +159,11 @@ async fn receive_stream(
                 Err(FrameError::Wire(WireError::Truncated)) => return Ok(()),
                 Err(FrameError::Wire(e)) => return Err(e.to_string()),
             };
-            inbox.deliver(from, split_messages(frame)?);
+            let messages = split_messages(frame)?;
+            if admitted.wait_for(|is_admitted| *is_admitted).await.is_err() {
+                return Ok(());
+            }
+            inbox.deliver(from, messages);
         },
         REQUEST => {
             let request = match timeout(TRANSFER_TIMEOUT, frame::read(&mut recv)).await {
@@ -210,7 +220,10 @@ fn split_messages(mut frame: Bytes) -> Result<Vec<Bytes>, String> {
 async fn send_answer(mut send: SendStream, answer: Result<Bytes, String>) {
     let (kind, body) = match answer {
         Ok(body) if body.len() < MAX_FRAME => (OK, body),
-        Ok(_) => (REFUSED, Bytes::from_static(b"the answer is too long")),
+        Ok(_) => {
+            let why = format!("the answer reaches the limit of {MAX_FRAME} bytes");
+            (REFUSED, Bytes::from(why))
+        }
         Err(why) => (REFUSED, Bytes::from(why)),
     };
     let mut head = [0; 5];
@@ -236,7 +249,7 @@ pub(super) async fn request(
     let _ = send.set_priority(if is_large { BULK_PRIORITY } else { 0 });
     let mut head = [REQUEST, 0, 0, 0, 0];
     if request.len() > MAX_FRAME {
-        return Err("the request is too long".into());
+        return Err(format!("the request exceeds {MAX_FRAME} bytes"));
     }
     head[1..].copy_from_slice(&(request.len() as u32).to_le_bytes());
     send.write_all(&head).await.map_err(|e| e.to_string())?;

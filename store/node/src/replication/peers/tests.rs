@@ -23,12 +23,21 @@ const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
 
 struct Recorder {
+    /// It tells this version in the way of a node up to 0.8, and refuses peers of 0.7.
+    version: &'static str,
     got: UnboundedSender<(NodeId, Bytes)>,
     refused: AtomicU32,
     pushes: Arc<IncomingPushes>,
 }
 
 impl Inbox for Recorder {
+    fn admit(&self, _peer: NodeId, version: &str) -> Result<(), String> {
+        match version {
+            "0.8.0" => Ok(()),
+            other => Err(format!("{other} is too old")),
+        }
+    }
+
     fn deliver(&self, from: NodeId, messages: Vec<Bytes>) {
         for message in messages {
             let _ = self.got.send((from, message));
@@ -42,6 +51,11 @@ impl Inbox for Recorder {
     ) -> Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + '_>> {
         Box::pin(async move {
             match &*request {
+                // An encoded `VersionRequest`.
+                [0x1a, 0] => Err(format!(
+                    "store node {} does not know this query; upgrade the node",
+                    self.version
+                )),
                 b"no" => Err(format!("not for node {from}")),
                 _ => Ok(request),
             }
@@ -81,6 +95,10 @@ struct TestNode {
 
 impl TestNode {
     fn start(id: NodeId, pki: Pki) -> Self {
+        Self::start_as(id, pki, "0.8.0")
+    }
+
+    fn start_as(id: NodeId, pki: Pki, version: &'static str) -> Self {
         let socket = transport::socket(([127, 0, 0, 1], 0).into()).unwrap();
         let server = Some(pki.server_config(true).unwrap());
         let endpoint = Endpoint::new(
@@ -92,6 +110,7 @@ impl TestNode {
         .unwrap();
         let (tx, rx) = unbounded_channel();
         let recorder = Arc::new(Recorder {
+            version,
             got: tx,
             refused: AtomicU32::new(0),
             pushes: Arc::default(),
@@ -250,4 +269,32 @@ async fn protocol_violation_ends_connection_and_is_counted() {
         assert_eq!(one.received(), []);
     }
     assert_eq!(one.pki.authority().0, two.authority().0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_peer_is_not_heard_whichever_node_dials() {
+    for versions in [["0.7.0", "0.8.0"], ["0.8.0", "0.7.0"]] {
+        let dir = tempfile::tempdir().unwrap();
+        let (one, two) = create_two_pkis(dir.path());
+        let one = TestNode::start_as(ONE, one, versions[0]);
+        let two = TestNode::start_as(TWO, two, versions[1]);
+        two.peers.set_nodes(&[one.id_and_addr()]);
+        let (old, new) = match versions[0] {
+            "0.7.0" => (&one, &two),
+            _ => (&two, &one),
+        };
+        // The old node admits the new one, and sends until the new one ends the connection.
+        for is_connected in [true, false] {
+            wait_until_async("the next state of the connection", async || {
+                old.peers.send(new.id, Bytes::from_static(b"vote"));
+                assert!(new.peers.connected().is_empty());
+                old.peers.connected().contains(&new.id) == is_connected
+            })
+            .await;
+            // No further connection follows.
+            one.endpoint.set_server_config(None);
+        }
+        assert_eq!(new.received(), []);
+        two.peers.close();
+    }
 }

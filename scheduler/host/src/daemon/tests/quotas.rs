@@ -1,11 +1,15 @@
 //! The quotas of teams.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 use tidepool_host_client::{TEAM, calls};
-use tidepool_proto::ErrorReason;
 use tidepool_proto::api::ApiError;
+use tidepool_proto::reservations::name_sealed_row;
+use tidepool_proto::{ErrorReason, SandboxId};
 
 use super::rig::{Rig, parse};
+use crate::clock::now_ms;
 
 const MIB: u64 = 1 << 20;
 
@@ -42,6 +46,35 @@ fn sleeper_gives_its_place_up_and_needs_a_place_to_wake() {
     assert_exceeds(rig.exec("a", "ls", json!({})), "quota");
     rig.ask(calls::remove_sandbox("b", false)).unwrap();
     rig.exec("a", "ls", json!({})).unwrap();
+}
+
+#[test]
+fn sealed_reservations_count_and_become_sums_whenever_they_appear() {
+    let rig = start_as_team(json!({"sandboxes": 2}));
+    let (host, key) = (&rig.daemon.host, name_sealed_row("lab"));
+    let client = &host.store.client;
+    for [first, second] in [["a", "b"], ["c", "d"]] {
+        let other = SandboxId([7; 16]);
+        let row = json!({other.to_string(): {"c": 100, "m": MIB, "t": now_ms()}});
+        let sealed = (host.store).update_domain_row(key.clone(), |all: &mut Value| {
+            all.clone_from(&row);
+        });
+        rig.runtime.block_on(sealed).unwrap();
+        let listed = rig.runtime.block_on(host.reservations.list("lab")).unwrap();
+        assert_eq!(Vec::from_iter(listed.0.into_keys()), [other]);
+
+        let created = rig.create(first, json!({})).unwrap();
+        assert_exceeds(rig.create(second, json!({})), "quota");
+        let sums = rig.runtime.block_on(client.read_reservations("lab"));
+        let ids = BTreeSet::from_iter(sums.unwrap().into_keys());
+        assert_eq!(ids, BTreeSet::from([other, created.id]));
+        let row = rig.runtime.block_on(client.read_row(None, &key)).unwrap();
+        assert!(row.is_none());
+
+        rig.ask(calls::remove_sandbox(first, true)).unwrap();
+        let cleared = host.reservations.clear("lab");
+        rig.runtime.block_on(cleared).unwrap();
+    }
 }
 
 #[test]

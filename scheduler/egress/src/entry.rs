@@ -1,6 +1,6 @@
 //! The stored forms of a ledger: its entries, and the mark that each checkpoint has.
 //!
-//! Hosts of release 0.4 read both. They skip new fields, but no new variant.
+//! Hosts of the previous release read both. They skip new fields, but no new variant.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -100,7 +100,7 @@ fn run_once(
     let (pid, mut is_stopped) = (child.id() as libc::pid_t, false);
     loop {
         if let Some(status) = child.try_wait()? {
-            // The program of a host before 0.6 has no mark.
+            // The program's process group ends with it.
             let _ = sys::kill(-pid, libc::SIGKILL);
             let code = status.code();
             let code = code.unwrap_or_else(|| EXIT_SIGNALLED + status.signal().unwrap_or(0));

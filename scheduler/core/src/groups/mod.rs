@@ -32,7 +32,7 @@ pub struct GroupSpec {
 }
 
 impl GroupSpec {
-    /// Takes the fields out of `group` that would make it unreadable for release 0.5.
+    /// Moves the settings of the first health checks out of `group`, into `first_checks_ms`.
     pub fn new(mut group: Group, images: Vec<TreeId>) -> Self {
         let is_quick = std::mem::take(&mut group.quick_checks);
         let take_time = |service: &mut Service| {

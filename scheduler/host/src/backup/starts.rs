@@ -1,7 +1,6 @@
 //! Starts the sandboxes that a restore has put into the store, spread over all hosts.
 
 use futures::{StreamExt, stream};
-use tidepool_host_client::calls;
 use tidepool_proto::api::backup::{BackupProblem, SandboxInBackup};
 use tidepool_proto::api::{RestoreRequest, SandboxInfo, SandboxState};
 use tidepool_proto::hosts::{Host as HostRecord, HostState};
@@ -108,16 +107,5 @@ async fn start_sandbox(
     };
     let target = target.ok_or_else(|| HostError::conflict("no host takes sandboxes"))?;
     let to = hex::encode(&target.id);
-    let started = fleet.move_sandbox(&id, &to, "moved by a user").await?;
-    // A host of an older release does not read the pause from the store.
-    if pauses && started.state != SandboxState::Paused {
-        let holder = host.store.client.assignment(sandbox.id).await?.holder;
-        let addr = holder.and_then(|holder| holder.addr.parse().ok());
-        let addr = addr.ok_or_else(|| HostError::conflict("it has lost its host"))?;
-        return membership
-            .peers
-            .ask(addr, calls::pause_sandbox(id.text()))
-            .await;
-    }
-    Ok(started)
+    fleet.move_sandbox(&id, &to, "moved by a user").await
 }

@@ -24,7 +24,7 @@ use crate::cluster::held_requests::{
 };
 use crate::error::{HostError, Result};
 use crate::host::Host;
-use crate::host::locator::{Location, RemoteSandbox, blames_request};
+use crate::host::locator::{Location, RemoteSandbox};
 use crate::host::sandbox_ref::SandboxRef;
 use crate::membership::Membership;
 use crate::membership::kept::Kept;
@@ -353,9 +353,7 @@ impl ExecRelay {
                 self.runs_at = Some(remote.addr);
             }
             let error = match event {
-                Some(Ok(ExecEvent::Error { error })) => {
-                    self.complete_reason(error.into(), remote).await
-                }
+                Some(Ok(ExecEvent::Error { error })) => HostError::from(error),
                 Some(Ok(event @ ExecEvent::Exit { .. })) => {
                     let kept = membership.peers.kept.clone();
                     kept.keep_location(remote.id, remote.addr);
@@ -434,18 +432,6 @@ impl ExecRelay {
             .record(sandbox.describe_incident(&incident)))
         .await;
         None
-    }
-
-    /// Finds the reason for the error of an older host, which sends none.
-    async fn complete_reason(&self, error: HostError, remote: &RemoteSandbox) -> HostError {
-        if error.reason.is_some() || blames_request(error.kind) {
-            return error;
-        }
-        match self.host.locator().stays_there(remote).await {
-            Ok(true) => error,
-            // If the store does not answer, assume a move: the key makes a retry safe.
-            _ => error.because(ErrorReason::Moved),
-        }
     }
 
     /// Decides about an error. It is final unless another host, or a later try, can do better.

@@ -112,13 +112,7 @@ impl Fleet<'_> {
             return Err(HostError::invalid(text));
         }
         let domain = &self.host.store.domain;
-        let issued = self.operator.issue_host_token(lifetime, domain).await;
-        let issued = issued.map_err(|e| match e.kind() {
-            ErrorKind::Invalid if !lifetime.is_zero() => HostError::conflict(
-                "a store node is of a release without spot hosts; upgrade all nodes first",
-            ),
-            _ => e.into(),
-        })?;
+        let issued = self.operator.issue_host_token(lifetime, domain).await?;
         let Token { identity, addrs } = Token::decode(&issued).map_err(HostError::caused_by)?;
         // Names outlast the replacement of the store's machines, and addresses may not.
         let mut store = self.host.config.store.clone();

@@ -192,12 +192,6 @@ impl LeaseKeeper {
         let length = Duration::from_millis(renewed.length_ms);
         membership.extend_lease(sent_at + length.saturating_sub(MARGIN))?;
         *self.host.last_renewal.lock() = Some(sent);
-        if renewed.lacks_features {
-            // The run stays, and so does its lease. After a failure, the next lease asks again.
-            let (client, record) = (self.host.store.client.clone(), membership.record());
-            let declaration = async move { client.register_host(record).await };
-            tasks::spawn(tokio::time::timeout(RENEWAL_TIMEOUT, declaration));
-        }
         membership.accept_list(renewed);
         Ok(())
     }

@@ -27,7 +27,7 @@ pub(crate) async fn rebalance_hosts(host: &Host, request: &RebalanceHosts) -> Re
     let find_load = |other: &HostRecord| loads.iter().find(|load| load.host == other.id);
     hosts.retain(|other| other.takes_sandboxes() && find_load(other).is_some());
     if hosts.is_empty() {
-        let text = "no active host reports its load; hosts and store nodes need release 0.5";
+        let text = "no active host has reported its load yet; see `tidepool host list`";
         return Err(HostError::conflict(text));
     }
     hosts.sort_by_key(|other| Reverse(find_load(other).map(|load| load.used_bytes)));

@@ -14,7 +14,7 @@ use crate::host::Host;
 use crate::membership::Membership;
 
 const RETRY: Duration = Duration::from_millis(200);
-/// The pause after a refusal, as by a store node of an older release.
+/// The pause after a refusal, which a prompt retry would only repeat.
 const REFUSED_RETRY: Duration = Duration::from_secs(10);
 
 /// Runs as long as the daemon lives.

@@ -22,7 +22,7 @@ pub(crate) fn read_compat(found: &Capabilities) -> Result<Compat> {
     })
 }
 
-/// Sorts all flags, although only some count: hosts of older releases compare them all.
+/// Sorts all flags for the manifest, although a restore compares only some.
 fn parse_cpu_flags(cpuinfo: &str) -> Option<String> {
     let mut fields = cpuinfo.lines().filter_map(|line| line.split_once(':'));
     let (_, flags) = fields.find(|(name, _)| matches!(name.trim(), "flags" | "Features"))?;

@@ -9,7 +9,7 @@ use tidepool_host_client::{ACTOR, ClientError, HostClient, calls};
 use tidepool_proto::api::OnExpiry;
 use tidepool_proto::api::events::OWN_ACTOR;
 use tidepool_proto::hosts::{Host as HostRecord, HostState};
-use tidepool_proto::{ErrorKind, ErrorReason, needs};
+use tidepool_proto::{ErrorKind, ErrorReason};
 use tidepool_scheduler_core::expiry::{ExpiryWatch, Sighting};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -27,8 +27,6 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 const STANDBY_PAUSE: Duration = Duration::from_secs(5);
 /// A pause is this many times as long as the readings before it.
 const PAUSE_FACTOR: u32 = 20;
-/// With a store before 0.7, a pause is at least this long for each record.
-const PAUSE_PER_RECORD: Duration = Duration::from_millis(2);
 /// A reading that is this much later than the last ones suggest counts as an outage.
 const STALL: Duration = Duration::from_secs(3);
 /// Sandboxes that expire at the same time. Each may take a checkpoint.
@@ -49,8 +47,7 @@ pub(super) async fn keep_expiring(host: Arc<Host>) {
                 durations = [durations[1], lease::now() - began];
                 // One slow reading must not cause a long pause.
                 let by_cost = durations[0].min(durations[1]) * PAUSE_FACTOR;
-                let by_records = PAUSE_PER_RECORD * watcher.host.catalog.count_relisted();
-                pause = by_cost.clamp(SHORTEST_PAUSE, LONGEST_PAUSE).max(by_records);
+                pause = by_cost.clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
             }
             Ok(None) => {
                 watcher.watch = ExpiryWatch::default();
@@ -83,11 +80,9 @@ pub(super) async fn keep_following_gateway_records(host: Arc<Host>) {
 
 /// Chooses the host that watches. A new watcher reads all records, so spot hosts come last.
 fn choose_watcher(hosts: &[HostRecord]) -> Option<&HostRecord> {
-    let need = [needs::WATCH.into()];
-    let is_able = |host: &&HostRecord| {
-        HostState::of(host.state).is_some_and(HostState::has_lease) && host.meets(&need)
-    };
-    let able = hosts.iter().filter(is_able);
+    let has_lease =
+        |host: &&HostRecord| HostState::of(host.state).is_some_and(HostState::has_lease);
+    let able = hosts.iter().filter(has_lease);
     // The store forgets a lost spot host soonest, and a host with a store node never.
     let memory = |host: &HostRecord| Reverse(host.forget_after_s.wrapping_sub(1));
     able.min_by_key(|host| (host.is_restarting(), memory(host), &host.id))
@@ -168,7 +163,7 @@ impl Watcher {
     }
 }
 
-/// Asks this host's own API, which finds the sandbox's host, whatever the release of that is.
+/// Asks this host's own API, which finds the sandbox's host.
 async fn expire_sandbox(host: &Host, expired: &Sighting) -> Result<(), String> {
     let confirmed = confirm_expiry(host, expired).await;
     let Some(record) = confirmed.map_err(|e| e.message)? else {
@@ -224,20 +219,16 @@ mod tests {
 
     #[test]
     fn lasting_host_with_a_lease_watches_before_a_spot_host_with_a_lower_id() {
-        let host = |id: u8, state: HostState, forget_after_s| {
-            let mut host = HostRecord {
-                id: vec![id; 16].into(),
-                state: state.code(),
-                forget_after_s,
-                ..HostRecord::default()
-            };
-            host.profile.get_or_insert_default().features = vec![needs::WATCH.into()];
-            host
+        let host = |id: u8, state: HostState, forget_after_s| HostRecord {
+            id: vec![id; 16].into(),
+            state: state.code(),
+            forget_after_s,
+            ..HostRecord::default()
         };
         let (active, lost) = (HostState::Active, HostState::Lost);
         let mut hosts = [host(1, active, 60), host(2, lost, 0), host(3, active, 0)];
         assert_eq!(choose_watcher(&hosts), Some(&hosts[2]));
-        hosts[2].profile = None;
+        hosts[2].state = lost.code();
         assert_eq!(choose_watcher(&hosts), Some(&hosts[0]));
     }
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use tidepool_basics::tasks;
+use tidepool_proto::HostId;
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::api::health::{
     Condition, ConditionKind, FleetCapacity, FleetHealth, Health, HealthState, HostReport,
@@ -17,9 +18,8 @@ use tidepool_proto::api::health::{
 use tidepool_proto::api::store::UpkeepStatus;
 use tidepool_proto::features::describe_release;
 use tidepool_proto::hosts::HostState;
-use tidepool_proto::{ErrorKind, HostId};
 use tidepool_store_client::Client;
-use tidepool_store_client::operator::health::{describe_lost_hosts, survey_store};
+use tidepool_store_client::operator::health::survey_store;
 use tidepool_store_node::monitor::{
     NodeMonitor, add_conditions, add_counter, add_gauge, add_gauges,
 };
@@ -144,9 +144,9 @@ impl HealthMonitor {
             }
         };
         let (fleet, mut survey) = tokio::join!(self.ask_leader(&report), early_survey);
-        let (has_store, has_leaders_survey) = (fleet.is_some(), matches!(fleet, Some((_, true))));
-        let mut fleet = fleet.map(|(fleet, _)| fleet).unwrap_or_default();
-        if survey.is_none() && !has_leaders_survey {
+        let has_store = fleet.is_some();
+        let mut fleet = fleet.unwrap_or_default();
+        if survey.is_none() && !has_store {
             survey = Some(survey_store(&self.client).await);
         }
         if let Some(survey) = &survey {
@@ -193,28 +193,14 @@ impl HealthMonitor {
         }
     }
 
-    /// Returns the leader's knowledge, and whether that covers the store. One of an older release
-    /// only lists the hosts.
-    async fn ask_leader(&self, report: &HostReport) -> Option<(FleetHealth, bool)> {
+    async fn ask_leader(&self, report: &HostReport) -> Option<FleetHealth> {
         let (host, id) = (&self.own.host, choose_host_id(&self.own.host));
         let exchange = self.client.exchange_health(&host.store.domain, id, report);
-        match timeout(TIME_LIMIT, exchange).await.ok()? {
-            Ok(fleet) => Some((fleet, true)),
-            Err(e) if e.kind() == ErrorKind::Invalid => {
-                let hosts = timeout(TIME_LIMIT, host.store.client.hosts()).await;
-                let (hosts, draining) = (hosts.ok()?.ok()?, HostState::Draining.code());
-                let fleet = FleetHealth {
-                    fleet: describe_lost_hosts(&hosts),
-                    is_draining: (hosts.iter()).any(|h| h.id == id.0[..] && h.state == draining),
-                    ..FleetHealth::default()
-                };
-                Some((fleet, false))
-            }
-            Err(e) => {
-                tracing::debug!(error = %e, "cannot exchange conditions with the store");
-                None
-            }
+        let fleet = timeout(TIME_LIMIT, exchange).await.ok()?;
+        if let Err(error) = &fleet {
+            tracing::debug!(%error, "cannot exchange conditions with the store");
         }
+        fleet.ok()
     }
 
     pub(crate) async fn read_health(&self) -> Health {

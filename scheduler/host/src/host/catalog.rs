@@ -6,14 +6,14 @@
 //! `docs/design/114-old-clusters.md`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tidepool_e2b::RecordIndex;
 use tidepool_proto::api::OnExpiry;
-use tidepool_proto::{Epoch, ErrorKind, GroupId, SandboxId, TurnNo};
+use tidepool_proto::{Epoch, GroupId, SandboxId, TurnNo};
 use tidepool_scheduler_core::expiry::Sighting;
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 
@@ -56,7 +56,6 @@ pub(crate) struct Catalog {
     entries: Mutex<Entries>,
     pub(crate) gateway_records: RecordIndex,
     is_watcher: AtomicBool,
-    relisted: AtomicU32,
 }
 
 impl Catalog {
@@ -69,11 +68,6 @@ impl Catalog {
         self.is_watcher.store(is_watcher, Relaxed);
     }
 
-    /// Counts the records that each update has to list, because the store tells no changes.
-    pub(crate) fn count_relisted(&self) -> u32 {
-        self.relisted.load(Relaxed)
-    }
-
     /// Reads all changes up to now. With `needs_all`, it also reads the records that it lacks.
     pub(crate) async fn update(
         &self,
@@ -83,14 +77,7 @@ impl Catalog {
     ) -> Result<()> {
         let mut position = self.position.lock().await;
         let began = lease::now();
-        let has_gap = match self.read_changes(store, known, &mut position).await {
-            // The store is of a release that tells no changes.
-            Err(e) if e.kind == ErrorKind::Invalid => None,
-            read => Some(read?),
-        };
-        let (tells_changes, has_gap) = (has_gap.is_some(), has_gap.unwrap_or(true));
-        self.relisted.store(0, Relaxed);
-        if has_gap {
+        if self.read_changes(store, known, &mut position).await? {
             position.is_complete = false;
             self.clear();
         }
@@ -100,9 +87,6 @@ impl Catalog {
                 let page = store.client.sandboxes_after(after).await?;
                 let Some(last) = page.last() else { break };
                 after = Some(last.id);
-                if !tells_changes {
-                    self.relisted.fetch_add(page.len() as u32, Relaxed);
-                }
                 for stored in &page {
                     unseen.remove(&stored.id);
                     self.note_record(store, known, stored);

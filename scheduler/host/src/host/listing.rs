@@ -11,7 +11,7 @@ use tidepool_host_client::calls;
 use tidepool_proto::api::{SandboxInfo, SandboxRange, SandboxState};
 use tidepool_proto::hosts::{Host as HostRecord, HostState};
 use tidepool_proto::teams::is_visible;
-use tidepool_proto::{ErrorKind, HostId, SandboxId};
+use tidepool_proto::{HostId, SandboxId};
 
 use crate::error::Result;
 use crate::host::Host;
@@ -222,7 +222,7 @@ async fn ask_other_hosts(host: &Host, range: &SandboxRange) -> Result<Vec<Sandbo
             None => silent.push(other),
         }
     }
-    // A host of an older release lists all sandboxes that it knows.
+    // A sandbox may die while its host makes the list.
     living.retain(|sandbox| sandbox.state != SandboxState::Dead || sandbox.stranded.is_some());
     if !silent.is_empty() {
         let assigned = list_assigned(host, range, &silent, &living).await?;
@@ -277,14 +277,7 @@ async fn list_candidates(host: &Host, holders: &[HostRecord]) -> Result<Vec<Sand
     let mut ids = Vec::new();
     for holder in holders {
         let id = HostId(holder.id[..].try_into().unwrap_or_default());
-        match host.store.client.list_host_sandboxes(id).await {
-            // The store is of a release that does not list the sandboxes of a host.
-            Err(e) if e.kind() == ErrorKind::Invalid => {
-                host.sandboxes.learn_all_if_due().await?;
-                return Ok(host.sandboxes.describe_all());
-            }
-            listed => ids.extend(listed?),
-        }
+        ids.extend(host.store.client.list_host_sandboxes(id).await?);
     }
     ids.sort();
     ids.dedup();

@@ -53,7 +53,7 @@ impl Location {
 }
 
 /// Returns whether an error of this kind is the same wherever the sandbox runs.
-pub(crate) fn blames_request(kind: ErrorKind) -> bool {
+fn blames_request(kind: ErrorKind) -> bool {
     use ErrorKind::{Conflict, Corruption, Denied, Invalid};
     matches!(kind, Invalid | Conflict | Denied | Corruption)
 }
@@ -288,13 +288,6 @@ impl Locator<'_> {
         };
         let location = self.find_location(membership, at.id).await?;
         Ok(matches!(location, Some(Location::At(now)) if now == *at))
-    }
-
-    /// Returns whether a sandbox is to stay where it was found.
-    pub(crate) async fn stays_there(&self, at: &RemoteSandbox) -> Result<bool> {
-        let assignment = self.store.client.assignment(at.id).await?.assignment;
-        let is_leaving = assignment.is_some_and(|a| !a.leaving.is_empty());
-        Ok(!is_leaving && self.is_still_there(at).await?)
     }
 
     /// Reads the newest turn of a sandbox that runs nowhere. Other hosts may have run it meanwhile.

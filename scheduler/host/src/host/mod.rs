@@ -28,7 +28,6 @@ pub(crate) mod start_trials;
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use tidepool_basics::tasks;
 use tidepool_proto::SandboxId;
@@ -64,8 +63,6 @@ pub struct Host {
     pub(crate) editing_volumes: KeyedLocks,
     /// Failed creations that a host without a cluster could not delete yet.
     pub(crate) undeleted: parking_lot::Mutex<Vec<SandboxId>>,
-    /// The store is known to have the row that announces times to live.
-    pub(crate) has_lifetimes: AtomicBool,
     /// None if this host is alone.
     pub(crate) membership: Option<Arc<Membership>>,
 }
@@ -86,7 +83,6 @@ impl Host {
         deaths: UnboundedSender<SandboxId>,
     ) -> Self {
         let ready = Arc::new(ReadyInstances::new(context.clone(), membership.clone()));
-        let knows_all_hosts = membership.is_some() || context.config.store.is_empty();
         Self {
             sandboxes: Registry::new(context.clone()),
             catalog: Catalog::default(),
@@ -94,10 +90,9 @@ impl Host {
             start_trials: Arc::new(StartTrials::new(context.clone())),
             ready,
             claims: Claims::new(context.store.client.clone(), membership.clone()),
-            reservations: ReservationBook::new(context.store.clone(), knows_all_hosts),
+            reservations: ReservationBook::new(context.store.clone()),
             editing_volumes: KeyedLocks::default(),
             undeleted: Default::default(),
-            has_lifetimes: AtomicBool::new(false),
             membership,
             context,
         }

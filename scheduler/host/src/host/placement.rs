@@ -153,7 +153,7 @@ impl Host {
     }
 
     /// Asks for the host of one sandbox, for a request. Returns `None` if the store knows no host,
-    /// is slow, or is of an older release.
+    /// or is slow.
     pub(crate) async fn place_one(&self, demand: &Demand) -> Option<Placement> {
         let asked = self.place_all(std::slice::from_ref(demand), false);
         let placement = (tokio::time::timeout(ADVICE_TIME, asked).await.ok()?.ok()?).pop();

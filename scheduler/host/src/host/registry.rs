@@ -238,15 +238,7 @@ impl Registry {
         let whole_id = ids.as_ref().filter(|ids| ids.start() == ids.end());
         let by_id = async { Some(client.sandbox(*whole_id?.start()).await) };
         let (by_name, by_id) = tokio::join!(client.sandbox_by_name(which), by_id);
-        let mut stored = match by_name {
-            Ok(stored) => Vec::from_iter(stored),
-            // The store is of a release that cannot look up a name.
-            Err(e) if e.kind() == ErrorKind::Invalid => {
-                self.learn_all().await?;
-                return Ok(Vec::new());
-            }
-            Err(e) => return Err(e.into()),
-        };
+        let mut stored = Vec::from_iter(by_name?);
         if let Some(ids) = ids.filter(|_| stored.is_empty()) {
             stored = match by_id {
                 Some(found) => Vec::from_iter(found?),
@@ -316,11 +308,7 @@ impl Registry {
     /// Counts the sandboxes of the domain.
     pub(crate) async fn count_all(&self) -> Result<u64> {
         if self.context.lease.is_some() {
-            match self.context.store.client.count_sandboxes().await {
-                // The store is of a release that cannot count.
-                Err(e) if e.kind() == ErrorKind::Invalid => self.learn_all_if_due().await?,
-                counted => return Ok(counted?),
-            }
+            return Ok(self.context.store.client.count_sandboxes().await?);
         }
         Ok(self.count_known())
     }

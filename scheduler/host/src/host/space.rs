@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tidepool_host_client::calls;
+use tidepool_proto::TreeId;
 use tidepool_proto::api::space::ImageCache;
 use tidepool_proto::hosts::{Host as HostRecord, HostState};
-use tidepool_proto::{ErrorKind, TreeId};
 
 use crate::error::Result;
 use crate::host::Host;
@@ -59,10 +59,7 @@ async fn ask_host(peers: &Peers, other: &HostRecord) -> ImageCache {
             .addr
             .parse()
             .map_err(|_| "its address is invalid".to_owned())?;
-        (peers.ask(addr, calls::measure_images()).await).map_err(|e| match e.kind {
-            ErrorKind::NotFound => "its release cannot measure images".to_owned(),
-            _ => e.message,
-        })
+        (peers.ask(addr, calls::measure_images()).await).map_err(|e| e.message)
     };
     let answer = tokio::time::timeout(MEASURE_TIME, ask).await;
     let answer = answer.unwrap_or_else(|_| Err("it does not respond".to_owned()));

@@ -29,38 +29,8 @@ impl Claims {
         needs: &[String],
         reason: &str,
     ) -> Result<u64> {
-        let claimed = self.claim(sandbox, needs, reason).await?;
-        Ok(claimed.map_or(0, |assignment| assignment.version))
-    }
-
-    /// As [`Self::claim_sandbox`], for a sandbox without an assignment. Only such a claim shows
-    /// whether the store keeps needs: a sandbox may gain needs while it keeps its assignment.
-    pub(crate) async fn claim_new_sandbox(
-        &self,
-        sandbox: SandboxId,
-        needs: &[String],
-        reason: &str,
-    ) -> Result<u64> {
-        let Some(assignment) = self.claim(sandbox, needs, reason).await? else {
-            return Ok(0);
-        };
-        if assignment.version == 1 && assignment.needs != needs {
-            // Such a store would offer the sandbox to every host.
-            self.forget_assignment(sandbox).await?;
-            let text = "a store node of an older release ignores needs; upgrade all nodes first";
-            return Err(HostError::conflict(text));
-        }
-        Ok(assignment.version)
-    }
-
-    async fn claim(
-        &self,
-        sandbox: SandboxId,
-        needs: &[String],
-        reason: &str,
-    ) -> Result<Option<Assignment>> {
         let Some(membership) = &self.membership else {
-            return Ok(None);
+            return Ok(0);
         };
         if !membership.has_lease() {
             return Err(HostError::unavailable(
@@ -78,7 +48,7 @@ impl Claims {
             let text = format!("sandbox {sandbox} is still moving here; try again");
             return Err(HostError::conflict(text));
         }
-        Ok(Some(assignment))
+        Ok(assignment.version)
     }
 
     /// Returns whether the cluster keeps a sandbox running.

@@ -1,8 +1,6 @@
 //! The time to live in the record of a sandbox. Any host renews it, and `daemon/expiry.rs` ends
 //! it. See `docs/design/89-lifetimes.md`.
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use tidepool_proto::api::{CreateSandbox, Lifetime, OnExpiry, RenewSandbox, Renewal};
 use tidepool_proto::{ErrorKind, SandboxId};
 use tidepool_scheduler_core::expiry::{Sighting, renew_lifetime};
@@ -14,25 +12,6 @@ use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::annotations::load_record;
 use crate::sandbox::Sandbox;
 use crate::sandbox::record::SandboxRecord;
-
-/// The row of a domain in which any sandbox has had a time to live.
-const USE_ROW: &str = "lifetimes/";
-
-/// Tells a watching host of release 0.6 that it has work. Call it before a record with a time to
-/// live is written.
-pub(crate) async fn announce_lifetime(host: &Host) -> Result<()> {
-    if host.has_lifetimes.load(Relaxed) {
-        return Ok(());
-    }
-    let mark = |is_used: &mut bool| *is_used = true;
-    match host.store.update_domain_row(USE_ROW.into(), mark).await {
-        Ok(()) => host.has_lifetimes.store(true, Relaxed),
-        Err(e) if e.kind == ErrorKind::Unavailable => return Err(e),
-        // The store is too old for rows, or the row is damaged. Then its reading fails too.
-        Err(error) => tracing::debug!(%error, "cannot announce a time to live"),
-    }
-    Ok(())
-}
 
 /// Returns the lifetime of a new sandbox.
 pub(crate) fn begin_lifetime(request: &CreateSandbox) -> Result<Option<Lifetime>> {
@@ -66,7 +45,6 @@ pub(crate) async fn renew_sandbox(
         let old = record.lifetime;
         record.lifetime = renew_lifetime(old, request, now_ms()).map_err(HostError::invalid)?;
         if record.lifetime != old {
-            announce_lifetime(host).await?;
             let meta = record.seal(&host.store);
             match host.store.client.swap_sandbox_meta(&stored, meta).await {
                 // The record has changed, or the sandbox was restored meanwhile.

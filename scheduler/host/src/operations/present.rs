@@ -50,7 +50,6 @@ async fn ask_holder(host: &Host, sandbox: &Sandbox, access: Access) -> Result<bo
     let diff = membership
         .peers
         .follow(remote.addr, call, &headers, &silent);
-    // An older host neither saves nor tells.
     Ok(diff.await?.has_newer_changes.unwrap_or(true))
 }
 

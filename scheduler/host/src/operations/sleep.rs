@@ -204,7 +204,7 @@ async fn hand_over(host: &Host, sandbox: &Sandbox, demand: Option<Demand>) -> Re
             return wake_elsewhere(host, sandbox, &placement.host).await;
         }
     }
-    // A store of an older release gives no advice.
+    // Without the store's advice, any fitting host gets a try.
     let fits = |other: &HostRecord| {
         other.id != host.encode_id()
             && other.takes_sandboxes()

@@ -13,8 +13,8 @@ pub(crate) async fn note_use(host: &Host, id: SandboxId) -> Result<()> {
         return Ok(());
     }
     match host.store.client.note_use(id).await {
-        // The store is of a release without such rules, or the caller finds the sandbox missing.
-        Err(e) if matches!(e.kind(), ErrorKind::Invalid | ErrorKind::NotFound) => Ok(()),
+        // The caller finds the sandbox missing.
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
         noted => noted.map_err(|e| HostError::from(e).context("noting the use of the sandbox")),
     }
 }

@@ -31,7 +31,7 @@ impl SandboxRecord {
         let Some(pause) = &self.pause else {
             return Ok(None);
         };
-        // A host of an older release runs a sandbox without ending its pause.
+        // Release 0.3 has left records whose pause outlasted a run of the sandbox.
         let has_run_since = newest.turn > pause.turn && !store.open_notes(newest)?.paused;
         Ok((!has_run_since).then_some(pause.since_ms))
     }

@@ -10,8 +10,7 @@ const OF_RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
 /// C libraries ignore further ones.
 const MAX_SERVERS: usize = 3;
 
-/// Returns the file for a sandbox. The servers after its resolver answer while no daemon runs, and
-/// on a host of a release without resolvers.
+/// Returns the file for a sandbox. The servers after its resolver answer while no daemon runs.
 pub(crate) fn build_for_sandbox() -> String {
     let servers = [GATEWAY]
         .into_iter()

@@ -1,7 +1,7 @@
 //! Takes the host's cgroups out of a dump. `dump` calls this.
 //!
-//! Even when it ignores cgroups, CRIU notes their paths, and a host of an older release would move
-//! restored processes there. Without them, each process stays in the cgroup of the restoring CRIU.
+//! Even when it ignores cgroups, CRIU notes their paths, which belong to the host of the dump.
+//! Without them, each process stays in the cgroup of the restoring CRIU.
 
 use super::edits::{Images, core};
 use crate::error::{Context, Result};

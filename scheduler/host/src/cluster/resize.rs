@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use tidepool_proto::ErrorReason;
 use tidepool_proto::api::{ResizeSandbox, SandboxInfo};
 use tidepool_proto::hosts::{Host as HostRecord, HostState};
 use tidepool_proto::placement::{Demand, MoveCost};
-use tidepool_proto::{ErrorReason, needs};
 
 use crate::cluster::fleet::Fleet;
 use crate::error::{HostError, Result};
@@ -22,7 +22,7 @@ pub(crate) async fn resize_or_move(
     let _awake = sandbox.sleep.begin_use().await;
     sandbox.in_store(&host.store).load_record().await?;
     let (old, new) = (sandbox.info().limits, plan_limits(host, sandbox, request)?);
-    let hosts = list_hosts(host, sandbox).await?;
+    let hosts = list_hosts(host).await?;
     if new.disk_bytes > old.disk_bytes {
         check_no_input(sandbox)?;
     }
@@ -56,23 +56,13 @@ pub(crate) async fn resize_or_move(
     Ok(host.sandboxes.describe(sandbox))
 }
 
-/// Lists the hosts of the cluster. Fails if one of them would restore the old limits.
-async fn list_hosts(host: &Host, sandbox: &Sandbox) -> Result<Vec<HostRecord>> {
+/// Lists the hosts of the cluster.
+async fn list_hosts(host: &Host) -> Result<Vec<HostRecord>> {
     if host.membership.is_none() {
         return Ok(Vec::new());
     }
     let mut hosts = host.store.client.hosts().await?;
     hosts.retain(|other| other.state != HostState::Removed.code());
-    let feature =
-        (sandbox.record.spec.group.as_ref()).map_or(needs::RESIZE, |_| needs::GROUP_RESIZE);
-    let needed = [feature.to_owned()];
-    if let Some(old) = hosts.iter().find(|other| !other.meets(&needed)) {
-        return Err(HostError::conflict(format!(
-            "host {} would undo a resize, since it lacks the feature {feature}; upgrade or \
-             remove it",
-            old.name
-        )));
-    }
     Ok(hosts)
 }
 

@@ -19,7 +19,6 @@ use crate::host::Host;
 use crate::host::sandbox_ref::SandboxRef;
 use crate::operations::fork::describe_fork;
 use crate::operations::isolation::choose_isolation;
-use crate::operations::own_size::is_own_size_default;
 use crate::progress::Reporter;
 use crate::sandbox::Sandbox;
 use crate::state::waiting_line::Place;
@@ -85,19 +84,11 @@ impl<'a> Search<'a> {
             let text = format!("a creation waits for at most {MAX_WAIT_S} seconds");
             return Err(HostError::invalid(text));
         }
-        let mut way = match named {
+        let way = match named {
             Some(name) => find_named(host, &name).await?,
             None if host.membership.is_none() || is_tied_to_host(request) => Way::Here,
             None => describe_creation(host, request).await?,
         };
-        if request.ttl_s.is_some() || !request.labels.is_empty() {
-            avoid_older_hosts(&mut way);
-        }
-        if let Way::Advised(demand) = &mut way
-            && request.has_volumes()
-        {
-            demand.needs.push(tidepool_proto::needs::VOLUMES.into());
-        }
         if matches!(way, Way::Named(_)) && !request.mounts.is_empty() {
             let text =
                 "mounts are directories of the host that is asked; ask the named host itself";
@@ -132,16 +123,13 @@ impl<'a> Search<'a> {
                 && (host.room).fits(&describe_fork(host, parent, manifest, &request.name))
         };
         let found = found.filter(|found| host.start_trials.is_failing() || !is_ready_here(found));
-        let mut way = found.map_or(Way::Here, |(_, manifest)| {
+        let way = found.map_or(Way::Here, |(_, manifest)| {
             Way::Advised(Box::new(Demand {
                 preferred: host.encode_id(),
                 has_data: true,
                 ..describe_fork(host, parent, &manifest, &request.name)
             }))
         });
-        if parent.settings.lifetime().is_some() || !parent.record.labels.is_empty() {
-            avoid_older_hosts(&mut way);
-        }
         Ok(Self::new(host, way))
     }
 
@@ -253,13 +241,6 @@ impl<'a> Search<'a> {
     }
 }
 
-/// A host before 0.5 cannot give a new sandbox a time to live or labels.
-fn avoid_older_hosts(way: &mut Way) {
-    if let Way::Advised(demand) = way {
-        demand.needs.push(tidepool_proto::needs::LIFETIMES.into());
-    }
-}
-
 /// Returns whether a creation names directories or servers of the host that it asks.
 fn is_tied_to_host(request: &CreateSandbox) -> bool {
     let is_local = |url: &String| {
@@ -283,17 +264,6 @@ async fn describe_creation(host: &Host, request: &CreateSandbox) -> Result<Way> 
             return Ok(Way::Here);
         };
         demand.needs.push(feature.into());
-    }
-    if (request.own_size).unwrap_or_else(|| is_own_size_default(host, team.as_ref())) {
-        demand.needs.push(tidepool_proto::needs::OWN_SIZE.into());
-    }
-    if request.group.is_some() {
-        demand.needs.push(tidepool_proto::needs::GROUPS.into());
-        if request.has_volumes() {
-            demand
-                .needs
-                .push(tidepool_proto::needs::GROUP_VOLUMES.into());
-        }
     }
     if request.isolation.is_none() {
         // The sandbox must not get a weaker isolation than this host would give it.

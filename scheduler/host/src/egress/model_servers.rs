@@ -5,9 +5,9 @@ use tidepool_e2b::is_gateway_record;
 use tidepool_egress::{
     ModelServers, Reach, check_model_servers, list_named_servers, names_private_address,
 };
+use tidepool_proto::ErrorKind;
 use tidepool_proto::api::teams::TeamSettings;
 use tidepool_proto::teams::find_team;
-use tidepool_proto::{ErrorKind, needs};
 use tidepool_runtime::Network;
 
 use crate::context::HostContext;
@@ -76,9 +76,6 @@ impl<'a> ModelGrants<'a> {
         if !is_named && !record.refuses_default_models && record.spec.network != Network::None {
             record.model_at = self.list_default().to_vec();
             record.has_default_models = !record.model_at.is_empty();
-        }
-        if !record.model_at.is_empty() {
-            record.add_need(needs::MODEL_SERVERS);
         }
     }
 }

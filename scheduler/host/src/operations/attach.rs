@@ -13,7 +13,7 @@ use tidepool_proto::api::volumes::{AttachedVolume, VolumeAccess, VolumeWriter};
 use tidepool_proto::api::{CreateSandbox, ResultDurability};
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::Verdict;
-use tidepool_proto::{Epoch, GcRound, TreeId, needs};
+use tidepool_proto::{Epoch, GcRound, TreeId};
 use tidepool_runtime::BoundDir;
 use tidepool_scheduler_core::groups::find_default;
 use tidepool_scheduler_core::incident_book::IncidentBook;
@@ -212,10 +212,6 @@ impl Attachments {
         let (spec, added) = (&mut record.spec, self.upper.totals.count_disk_bytes());
         spec.bound_dirs = dirs.into_iter().map(bind).collect();
         spec.disk_bytes = spec.disk_bytes.map(|limit| limit.saturating_add(added));
-        record.add_need(needs::VOLUMES);
-        if self.service.is_some() {
-            record.add_need(needs::GROUP_VOLUMES);
-        }
         Ok(record.spec.validate()?)
     }
 

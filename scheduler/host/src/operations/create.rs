@@ -16,7 +16,7 @@ use tidepool_proto::ids::valid_label;
 use tidepool_proto::labels::check_labels;
 use tidepool_proto::placement::Demand;
 use tidepool_proto::teams::{find_team, strip_team};
-use tidepool_proto::{ErrorKind, RefusalReason, SandboxId, TurnNo, needs};
+use tidepool_proto::{ErrorKind, RefusalReason, SandboxId, TurnNo};
 use tidepool_runtime::{HostMount, Network, SandboxSpec};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 
@@ -36,7 +36,7 @@ use crate::operations::image_settings::{
 };
 use crate::operations::isolation::{add_need, choose_isolation, choose_memory};
 use crate::operations::lifecycle::discard_sandbox;
-use crate::operations::lifetimes::{announce_lifetime, begin_lifetime};
+use crate::operations::lifetimes::begin_lifetime;
 use crate::operations::own_size::{choose_own_size, is_own_size_default};
 use crate::operations::quotas::{QuotaShare, fit_default_memory, limit_cpus};
 use crate::operations::repeated::{describe_complete, find_made};
@@ -83,9 +83,6 @@ pub(crate) async fn create_sandbox(
     let mut record = build_record(host, &request, image, origin, team.as_ref())?;
     join_team(&mut record, team.as_ref());
     record.main_command = main_command;
-    if request.has_container_settings() || request.remove_after_main {
-        record.add_need(needs::CONTAINER_SETTINGS);
-    }
     let own = group.map(|group| group.complete_record(host, &mut record, team.as_ref()));
     let own = own.transpose()?;
     let is_default = is_own_size_default(host, team.as_ref());
@@ -189,11 +186,7 @@ fn build_record(
     spec.validate().map_err(HostError::from)?;
     let rules = list_ignore_rules(&host.config.ignore, &request.agent, &request.ignore)?;
     IgnoreRules::new(&rules).map_err(HostError::invalid)?;
-    let fallback = match request.if_unrestorable {
-        Some(fallback) => fallback,
-        None if request.accept_older => Fallback::Older,
-        None => Fallback::Files,
-    };
+    let fallback = request.if_unrestorable.unwrap_or(Fallback::Files);
     let lifetime = begin_lifetime(request)?;
     let model_at = list_named_servers(&request.model_at);
     Ok(SandboxRecord {
@@ -253,9 +246,9 @@ pub(crate) async fn admit_to_team(host: &Host, name: &str) -> Result<Option<Team
 }
 
 pub(crate) fn join_team(record: &mut SandboxRecord, team: Option<&TeamSettings>) {
-    let Some(team) = team else { return };
-    limit_cpus(&mut record.spec, team);
-    record.add_need(needs::TEAMS);
+    if let Some(team) = team {
+        limit_cpus(&mut record.spec, team);
+    }
 }
 
 /// A repeated request must find its sandbox, even if that one has used up the quota.
@@ -310,13 +303,10 @@ pub(crate) async fn register_name(
     why: &str,
 ) -> Result<Arc<Sandbox>> {
     check_annotation(&record.annotation)?;
-    if record.lifetime.is_some() {
-        announce_lifetime(host).await?;
-    }
     host.room.note_new_id(&record.name, id);
     // Claim before creating: if this host dies, the next holder deletes the unfinished sandbox.
     let _work = host.membership.as_ref().map(|m| m.begin_work(id));
-    let claim = host.claims.claim_new_sandbox(id, &record.needs, why);
+    let claim = host.claims.claim_sandbox(id, &record.needs, why);
     let assignment = claim.await?;
     let sealed = record.seal(&host.store);
     let created = host.store.client.create_sandbox(id, &record.name, sealed);

@@ -67,10 +67,7 @@ pub(crate) async fn apply_policy(
     }
     spec.filtered = true;
     spec.validate()?;
-    record.needs.retain(|need| need != needs::REPEATABLE_WRITES);
-    if !policy.repeatable.is_empty() {
-        record.needs.push(needs::REPEATABLE_WRITES.into());
-    }
+    // Clients tell a filtered sandbox by this need.
     record.add_need(needs::EGRESS);
     record.egress = Some(match record.egress.take() {
         Some(inherited) => EgressRecord {

@@ -4,8 +4,6 @@
 use std::sync::Arc;
 
 use tidepool_proto::api::egress::EgressPolicy;
-use tidepool_proto::hosts::HostState;
-use tidepool_proto::needs;
 use tidepool_runtime::Network;
 
 use crate::egress::Past;
@@ -61,9 +59,7 @@ async fn store_rules(
         let text = format!("{} has no network, so it cannot have rules", filtered.name);
         return Err(HostError::conflict(text));
     }
-    check_hosts(host).await?;
     apply_policy(host, &mut filtered, policy.clone(), true).await?;
-    filtered.add_need(needs::LATE_RULES);
     (host.ready).discard_all_of(sandbox.id, "the sandbox has got rules");
     let epoch = state.running.as_ref().map_or(stored.epoch, |_| state.epoch);
     let updated = sandbox
@@ -74,20 +70,4 @@ async fn store_rules(
             }
         });
     updated.await
-}
-
-/// An older host that knows the sandbox already would start it without its rules.
-async fn check_hosts(host: &Host) -> Result<()> {
-    if host.membership.is_none() {
-        return Ok(());
-    }
-    let needed = [needs::LATE_RULES.to_owned()];
-    let mut hosts = host.store.client.hosts().await?.into_iter();
-    match hosts.find(|other| other.state != HostState::Removed.code() && !other.meets(&needed)) {
-        Some(old) => Err(HostError::conflict(format!(
-            "host {} would drop rules that a sandbox gets after its creation; upgrade or remove it",
-            old.name
-        ))),
-        None => Ok(()),
-    }
 }

@@ -42,7 +42,7 @@ use crate::operations::restore::incidents::describe_lost_processes;
 use crate::operations::uses::note_use;
 use crate::operations::verification::verify_checkpoint;
 use crate::progress::Reporter;
-use crate::sandbox::limits::{check_cpu_shares, read_limits};
+use crate::sandbox::limits::{check_cpu_shares, read_limits, set_limits};
 use crate::sandbox::main_command::{RestoreKind, follow_restore};
 use crate::sandbox::origin::Origin;
 use crate::sandbox::record::SandboxRecord;
@@ -396,10 +396,11 @@ fn build_record(
         // Other fields may tell of the parent's own state.
         unknown: parent.record.unknown.select_within("spec"),
     };
-    record.resize(SandboxLimits {
+    let limits = SandboxLimits {
         cpu_millis,
         ..read_limits(&record.spec)
-    });
+    };
+    set_limits(&mut record.spec, limits);
     Ok(record)
 }
 

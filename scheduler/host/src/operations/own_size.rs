@@ -1,8 +1,6 @@
 //! Decides whether a new sandbox or a fork sees its own size. See `docs/design/123-own-size.md`.
 
 use tidepool_proto::api::teams::TeamSettings;
-use tidepool_proto::hosts::HostState;
-use tidepool_proto::needs;
 
 use crate::backend::abilities::Ability;
 use crate::error::{HostError, Result};
@@ -32,7 +30,6 @@ pub(super) fn choose_own_size(
     if wanted.unwrap_or(is_default && has_effect) {
         record.spec.own_size = true;
         record.spec.validate()?;
-        record.add_need(needs::OWN_SIZE);
     }
     Ok(())
 }
@@ -41,21 +38,5 @@ pub(super) fn choose_own_size(
 pub(super) fn note_missed_default(fork: &mut SandboxRecord, is_default: bool) {
     if is_default && !fork.spec.own_size && Ability::OwnSize.works_for(&fork.spec) {
         fork.host_size_cause.get_or_insert(HostSizeCause::Parent);
-    }
-}
-
-/// Refuses the default of a team while a host would ignore it.
-pub(super) async fn check_hosts_know_default(host: &Host) -> Result<()> {
-    if host.membership.is_none() {
-        return Ok(());
-    }
-    let (hosts, needed) = (host.store.client.hosts().await?, [needs::OWN_SIZE.into()]);
-    let mut hosts = (hosts.iter()).filter(|other| other.state != HostState::Removed.code());
-    match hosts.find(|other| !other.meets(&needed)) {
-        None => Ok(()),
-        Some(old) => Err(HostError::conflict(format!(
-            "host {} would ignore --own-size, since it lacks the feature {}; upgrade or remove it",
-            old.name, needed[0]
-        ))),
     }
 }

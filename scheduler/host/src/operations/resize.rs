@@ -128,7 +128,9 @@ async fn store_limits(
     }
     let updated = sandbox
         .in_store(&host.store)
-        .update_record(state.epoch, |record, _| record.resize(limits));
+        .update_record(state.epoch, |record, _| {
+            set_limits(&mut record.spec, limits)
+        });
     updated.await
 }
 

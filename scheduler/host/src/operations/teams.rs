@@ -11,7 +11,6 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::sandbox_ref::SandboxRef;
 use crate::images::records::list_spellings;
-use crate::operations::own_size::check_hosts_know_default;
 use crate::operations::quotas::{count_anew, survey_running};
 use crate::sandbox::record::SandboxRecord;
 use crate::teams::grants::{Wishes, Withdrawn};
@@ -73,9 +72,6 @@ pub(crate) async fn set_team(host: &Host, name: &str, new: SetTeam) -> Result<Te
         )));
     }
     check_settings(&new.settings).map_err(HostError::invalid)?;
-    if new.settings.own_size {
-        check_hosts_know_default(host).await?;
-    }
     if new.version == 0 {
         return create_team(host, name, new.settings).await;
     }

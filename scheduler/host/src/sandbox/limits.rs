@@ -2,14 +2,12 @@
 //! every later start takes them from there.
 
 use tidepool_proto::api::SandboxLimits;
-use tidepool_proto::needs;
 use tidepool_runtime::SandboxSpec;
 use tidepool_scheduler_core::groups::limits::{
     MIN_CPU_MILLIS, share_cpus, share_memory, share_pids,
 };
 
 use crate::error::{HostError, Result};
-use crate::sandbox::record::SandboxRecord;
 
 pub(crate) fn read_limits(spec: &SandboxSpec) -> SandboxLimits {
     SandboxLimits {
@@ -71,14 +69,4 @@ pub(crate) fn raise_limits(stored: &mut SandboxSpec, present: &SandboxSpec) -> b
     };
     set_limits(stored, raised);
     raised != before
-}
-
-impl SandboxRecord {
-    /// An older host would give the services of a resized group their first limits again.
-    pub(crate) fn resize(&mut self, limits: SandboxLimits) {
-        if self.spec.group.is_some() && limits != read_limits(&self.spec) {
-            self.add_need(needs::GROUP_RESIZE);
-        }
-        set_limits(&mut self.spec, limits);
-    }
 }

@@ -72,14 +72,13 @@ use crate::sandbox::deaths::DeathWatch;
 use crate::sandbox::file_job::FileTools;
 use crate::sandbox::ignore_rules::list_ignore_rules;
 use crate::sandbox::incidents::SharedBook;
-use crate::sandbox::limits::read_limits;
+use crate::sandbox::limits::{read_limits, set_limits};
 use crate::sandbox::log_keeper::{LogKeeper, SandboxLog};
 use crate::sandbox::notices::Notices;
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::order::TurnOrder;
 use crate::sandbox::proxy::{Proxy, RunningEgress, RunningProxy};
 use crate::sandbox::record::{LocalRecord, SandboxRecord, name_instance};
-use crate::sandbox::restore_plan::NO_USER_NAMESPACE;
 use crate::sandbox::settings::Settings;
 use crate::sandbox::sleep::SleepState;
 use crate::sandbox::stored::RecordInStore;
@@ -151,7 +150,6 @@ struct Public {
     oom_kills: u64,
     /// The limits of the instance that runs here.
     limits: Option<SandboxLimits>,
-    lacks_user_namespace: bool,
     book: Option<SharedBook>,
 }
 
@@ -320,7 +318,6 @@ impl Sandbox {
                 egress: None,
                 oom_kills: 0,
                 limits: None,
-                lacks_user_namespace: false,
                 book: None,
             }),
             id,
@@ -349,19 +346,11 @@ impl Sandbox {
         let p = self.look().clone();
         let notices = self.notices.lock().clone();
         let spec = &self.record.spec;
-        let mut needs = self.record.needs.clone();
-        if spec.group.is_some() && self.settings.limits() != read_limits(spec) {
-            needs = self.present_record().needs;
-        }
         let asked = (self.record.skip_untouched_servers).then_some(Ability::UntouchedServers);
         let warning = asked.and_then(|own| own.find_warning(strip_team(&self.record.name), spec));
         let limits = p.limits.unwrap_or_else(|| self.settings.limits());
         let of_size =
             size_warnings::list_size_warnings(&self.record, limits, p.instance.as_deref());
-        let mut not_covered = not_covered(&self.record);
-        if p.lacks_user_namespace {
-            not_covered.push(format!("its processes: {NO_USER_NAMESPACE}"));
-        }
         SandboxInfo {
             services: (self.record.spec.group.as_ref())
                 .map_or_else(Vec::new, |plan| plan.describe_services()),
@@ -401,11 +390,11 @@ impl Sandbox {
             waiting_writes: (p.egress.iter())
                 .flat_map(|proxy| proxy.ledger.list_waiting(MAX_WAITING_WRITES))
                 .collect(),
-            not_covered,
+            not_covered: not_covered(&self.record),
             ignore: self.ignore.clone(),
             agent: self.record.agent.clone(),
             model_at: self.record.model_at.clone(),
-            needs,
+            needs: self.record.needs.clone(),
             warnings: Vec::from_iter(warning.into_iter().chain(of_size)),
             volumes: self.record.volumes.clone(),
             last_death: p.life.last_death().cloned(),
@@ -459,7 +448,6 @@ impl Sandbox {
         p.limits = running.map(|r| read_limits(&r.local.spec));
         p.book = running.map(|r| r.book.clone());
         p.oom_kills = running.map_or(0, |r| r.local.oom_kills);
-        p.lacks_user_namespace = running.is_some_and(|r| r.local.lacks_user_namespace);
     }
 
     /// Returns whether it runs here with a mask.
@@ -548,7 +536,7 @@ impl Sandbox {
     pub(crate) fn present_record(&self) -> SandboxRecord {
         let mut record = self.record.clone();
         self.settings.add_late_rules(&mut record);
-        record.resize(self.settings.limits());
+        set_limits(&mut record.spec, self.settings.limits());
         record
     }
 

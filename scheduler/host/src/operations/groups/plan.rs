@@ -10,7 +10,6 @@ use tidepool_fs::NullSink;
 use tidepool_proto::api::groups::{Group, MAX_GROUP_ARCHIVE_BYTES, Service};
 use tidepool_proto::api::teams::TeamSettings;
 use tidepool_proto::api::{CreateSandbox, ImageInfo};
-use tidepool_proto::needs;
 use tidepool_proto::teams::find_team;
 use tidepool_runtime::SandboxSpec;
 use tidepool_scheduler_core::groups::image_volumes::share_image_volumes;
@@ -41,8 +40,7 @@ pub(crate) struct PlannedGroup {
     pub(crate) declared: Vec<Vec<String>>,
 }
 
-/// Among the variables of a service, this prefix and a name hide that variable of the image. It is
-/// no field, because a host of 0.5 would refuse the many projects that have such a name.
+/// Among the variables of a service, this prefix and a name hide that variable of the image.
 pub(crate) const UNSET_PREFIX: &str = "TIDEPOOL_UNSET=";
 
 /// Checks what can be checked without any image.
@@ -222,10 +220,6 @@ impl PlannedGroup {
                 "the settings of the group have {bytes} bytes, and {MAX_SPEC_BYTES} are possible; \
                  move long variables and commands into files"
             )));
-        }
-        record.add_need(needs::GROUPS);
-        if (self.plan.services().iter()).any(|service| !service.ulimits.is_empty()) {
-            record.add_need(needs::CONTAINER_SETTINGS);
         }
         // The group's disk has to hold the files, and until then that of the host.
         let limit = record.spec.disk_bytes.unwrap_or(u64::MAX);

@@ -24,8 +24,7 @@ impl KeyId {
     }
 }
 
-/// Returns the name that stands for `domain` in the record of a sandbox with needs. Releases before
-/// 0.4 take it for another domain, and leave the sandbox alone: see `docs/design/68-needs.md`.
+/// Returns the name under which releases 0.4 to 0.8 have sealed the record of a sandbox with needs.
 pub fn name_needs_alias(domain: &DomainId) -> DomainId {
     let hash = blake3::hash(domain.as_str().as_bytes()).to_hex();
     let alias = format!("needs.{}", &hash[..32]);

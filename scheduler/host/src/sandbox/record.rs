@@ -38,9 +38,6 @@ pub enum HostSizeCause {
     /// It is a fork of a sandbox without `own_size`.
     Parent,
 }
-/// The record of a volume's writer lies in this field, so that hosts of 0.4.0 skip it. They would
-/// remove the sandbox without saving its volumes.
-const WRITER_FIELD: &str = "volume_writer";
 
 /// A sandbox's record in the store, as sealed JSON.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -181,34 +178,27 @@ impl SandboxRecord {
     /// needs a later release and has a form that only that one knows.
     pub(crate) fn open(store: &Store, stored: &StoredSandbox) -> Result<Option<Self>> {
         let what = format!("sandbox {}", stored.name);
-        let Some(mut json) = store.open_record::<Value>(&what, &stored.meta)? else {
-            return Ok(None);
-        };
-        if let Some(inner) = json.get_mut(WRITER_FIELD).map(Value::take) {
-            json = inner;
-        }
+        let json = store.open_record(&what, &stored.meta)?;
+        json.map_or(Ok(None), |json| Self::decode(&what, json))
+    }
+
+    fn decode(what: &str, stored: Value) -> Result<Option<Self>> {
+        let json = upgrade_json(stored);
         let needs = json["needs"].as_array().into_iter().flatten();
         let is_later = needs.filter_map(Value::as_str).any(is_of_later_release);
         let mut record = match Self::deserialize(&json) {
             Ok(record) => record,
             // An error would fail every list of sandboxes, and the daemon's start.
             Err(_) if is_later => return Ok(None),
-            Err(e) => return Err(describe_damage(&what, &e.to_string())),
+            Err(e) => return Err(describe_damage(what, &e.to_string())),
         };
         record.unknown = UnknownFields::find(json, &record.to_json());
         Ok(Some(record))
     }
 
-    /// Seals the record with its unknown fields. Hosts that would ignore its needs cannot open it.
+    /// Seals the record with its unknown fields.
     pub(crate) fn seal(&self, store: &Store) -> Vec<u8> {
-        if self.needs.is_empty() {
-            store.seal_record(&self.to_json())
-        } else if self.writes_volumes() {
-            let outer = serde_json::json!({"needs": self.needs, WRITER_FIELD: self.to_json()});
-            store.seal_record_with_needs(&outer)
-        } else {
-            store.seal_record_with_needs(&self.to_json())
-        }
+        store.seal_record(&self.to_json())
     }
 
     fn to_json(&self) -> Value {
@@ -266,6 +256,14 @@ impl SandboxRecord {
     }
 }
 
+/// Brings a stored record into the present form. It runs at each reading, because the restore of a
+/// backup brings old forms back.
+fn upgrade_json(mut stored: Value) -> Value {
+    // Releases 0.5 to 0.8 have wrapped the record of a volume's writer.
+    let wrapped = stored.get_mut("volume_writer").map(Value::take);
+    wrapped.unwrap_or(stored)
+}
+
 /// The end of a turn from which a fork began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForkPoint {
@@ -310,7 +308,7 @@ pub struct LocalRecord {
     /// It died while its machine ran on, so a reboot does not bring it back.
     #[serde(default)]
     pub has_died: bool,
-    /// A release without user namespaces started it. No host could restore a dump of it.
+    /// Release 0.1 has started it. No daemon can adopt it, since its init has another protocol.
     #[serde(default)]
     pub lacks_user_namespace: bool,
     /// An instance that starts beside its predecessor takes the other of two names.
@@ -358,4 +356,55 @@ pub(crate) fn check_annotation(text: &str) -> Result<()> {
 pub(crate) fn name_instance(id: SandboxId, is_second: bool) -> Result<SandboxName> {
     let suffix = if is_second { "-2" } else { "" };
     Ok(SandboxName::new(&format!("{id}{suffix}"))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    /// Returns the fields that every release has written.
+    fn build_oldest_form() -> Value {
+        json!({
+            "name": "a", "image_name": "small", "image": TreeId([1; 32]), "domain": "default",
+            "spec": {}, "init_nonce": "02".repeat(32), "created_ms": 3,
+        })
+    }
+
+    fn decode(stored: Value) -> SandboxRecord {
+        SandboxRecord::decode("sandbox a", stored).unwrap().unwrap()
+    }
+
+    #[test]
+    fn wrapped_record_of_a_writer_opens_whole_and_is_written_plainly() {
+        let mut plain = build_oldest_form();
+        plain["needs"] = json!(["tidepool.volumes"]);
+        plain["volumes"] = json!([{"name": "out", "path": "/out", "access": "write"}]);
+        plain["later"] = json!(1);
+        let record = decode(json!({"needs": plain["needs"], "volume_writer": plain}));
+        assert!(record.writes_volumes());
+        assert_eq!(record, decode(plain.clone()));
+        let written = record.to_json();
+        for field in ["name", "needs", "volumes", "later"] {
+            assert_eq!(written[field], plain[field], "{field}");
+        }
+        assert_eq!(written.get("volume_writer"), None);
+    }
+
+    #[test]
+    fn fallback_and_repeatable_writes_keep_the_places_in_which_0_8_reads_them() {
+        let mut stored = build_oldest_form();
+        let oldest = decode(stored.clone());
+        assert!(!oldest.accept_older && !oldest.accept_files);
+        stored["accept_older"] = json!(true);
+        stored["egress"] = json!({
+            "policy": {}, "repeatable": ["a.test/jobs"],
+            "authority": {"certificate": "c", "key": "k"},
+        });
+        let record = decode(stored);
+        let written = record.to_json();
+        assert_eq!(record.egress.unwrap().policy.repeatable, ["a.test/jobs"]);
+        assert_eq!(written["egress"]["repeatable"], json!(["a.test/jobs"]));
+        assert_eq!(written["accept_older"], true);
+    }
 }

@@ -1,5 +1,5 @@
-//! The form of a policy in a sandbox's record. Release 0.4 cannot read a policy with a field that
-//! it does not know, but keeps such a field beside the policy.
+//! The form of a policy in a sandbox's record, where `repeatable` lies beside the policy. Hosts of
+//! 0.8 find it only there.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tidepool_proto::api::egress::EgressPolicy;

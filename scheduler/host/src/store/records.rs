@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use tidepool_proto::api::TurnInfo;
 use tidepool_proto::sealed::{SealedRecord, name_needs_alias};
 use tidepool_proto::turn::{TurnRecord, hide_key};
-use tidepool_proto::{DomainId, ErrorKind, SandboxId, TurnNo};
+use tidepool_proto::{ErrorKind, SandboxId, TurnNo};
 
 use crate::error::{HostError, Result, chain};
 use crate::state::affiliation::check_domain_key;
@@ -79,17 +79,8 @@ impl Store {
 
     /// Seals the description of a sandbox or an image.
     pub(crate) fn seal_record(&self, record: &impl Serialize) -> Vec<u8> {
-        self.seal_for(self.domain.clone(), record)
-    }
-
-    /// Seals the description of a sandbox so that only hosts which check its needs find it.
-    pub(crate) fn seal_record_with_needs(&self, record: &impl Serialize) -> Vec<u8> {
-        self.seal_for(name_needs_alias(&self.domain), record)
-    }
-
-    fn seal_for(&self, domain: DomainId, record: &impl Serialize) -> Vec<u8> {
         let plain = serde_json::to_vec(record).expect("a record has only text keys");
-        SealedRecord::seal(domain, &self.key, &plain, rand::random()).encode()
+        SealedRecord::seal(self.domain.clone(), &self.key, &plain, rand::random()).encode()
     }
 
     /// Opens the description of `what`, a sandbox or an image. None if it belongs to another

@@ -23,7 +23,7 @@ use crate::vm::guest::Guest;
 use crate::vm::host::VmHost;
 use crate::vm::last_saved::LastSaved;
 use crate::vm::link::Chunks;
-use crate::vm::machine::{Description, Snapshot, StoredPages, choose_version};
+use crate::vm::machine::{Description, Snapshot, StoredPages, VERSION};
 
 pub(super) struct VmCapturer {
     host: Arc<VmHost>,
@@ -137,7 +137,7 @@ impl VmCapturer {
         }
         let (host, shape, upper) = (self.host.clone(), self.guest.identity.shape, files.tree);
         let description = Description {
-            version: choose_version(&shape),
+            version: VERSION,
             qemu: None,
             shape,
             cpu_vendor: host.setup.cpu_vendor.clone(),

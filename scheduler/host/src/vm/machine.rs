@@ -16,7 +16,7 @@ use tidepool_fs::page_files::{Patch, copy_ranges, pack_patches, store_files};
 use tidepool_guest::messages::{Request, Serial};
 use tidepool_proto::recipe::{Recipe, Segment};
 use tidepool_proto::{ChunkName, ErrorKind, TreeId};
-use tidepool_runtime::vm::{CpuModel, GuestMemory, Shape};
+use tidepool_runtime::vm::{GuestMemory, Shape};
 use tidepool_scheduler_core::pages::{PAGE, PageIndex};
 use tidepool_scheduler_core::slicing::SlicedRecipe;
 
@@ -61,15 +61,6 @@ pub(super) struct Snapshot {
     index: PageIndex,
     /// Programs stand still from then until the wake.
     pub(super) held_at: Instant,
-}
-
-/// Returns the lowest version that describes a machine, so that older hosts run all that they can.
-pub(super) fn choose_version(shape: &Shape) -> u32 {
-    if shape.cpu_model == CpuModel::Basic {
-        1
-    } else {
-        2
-    }
 }
 
 /// Pins the packs that were not offered, and returns those that the store lacks.

@@ -330,7 +330,6 @@ async fn fetch_files(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vm::machine::choose_version;
     use Accelerator::{Kvm, Tcg};
 
     #[test]
@@ -351,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn machine_of_version_1_has_the_basic_cpu_and_only_another_cpu_raises_the_version() {
+    fn machine_of_version_1_has_the_basic_cpu() {
         let json = serde_json::json!({
             "version": 1, "cpu_vendor": "AMD", "image_digest": "", "upper": TreeId([1; 32]),
             "serial": 1,
@@ -361,13 +360,7 @@ mod tests {
             },
         });
         let found = read_description(json.to_string().as_bytes(), Kvm, "AMD");
-        let mut shape = found.unwrap().shape;
-        assert_eq!(
-            (shape.cpu_model, choose_version(&shape)),
-            (CpuModel::Basic, 1)
-        );
-        shape.cpu_model = CpuModel::Zen;
-        assert_eq!(choose_version(&shape), 2);
+        assert_eq!(found.unwrap().shape.cpu_model, CpuModel::Basic);
     }
 
     #[test]

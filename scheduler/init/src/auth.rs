@@ -6,7 +6,7 @@
 //! counter, so nobody can replay, reorder or reflect a frame.
 
 use crate::aligned_hasher::AlignedHasher;
-use crate::{MAX_FRAME, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION};
+use crate::{MAX_FRAME, PROTOCOL_VERSION};
 
 /// The key that both ends hold.
 pub type Key = [u8; 32];
@@ -32,8 +32,8 @@ pub enum AuthError {
     NotInit,
     /// The peer speaks another version of this protocol.
     #[error(
-        "the peer speaks protocol version {0}, this host {OLDEST_PROTOCOL_VERSION} to \
-         {PROTOCOL_VERSION}; upgrade this host"
+        "init speaks protocol version {0}, and this host version {PROTOCOL_VERSION}; upgrade the \
+         host if it is older, or renew init with `tidepool restore --force --files-only`"
     )]
     Version(u8),
     /// The peer does not hold the key, or somebody changed its bytes.
@@ -47,21 +47,15 @@ pub enum AuthError {
 /// The two nonces of a connection.
 #[derive(Clone, Copy)]
 pub struct Handshake {
-    version: u8,
     server: [u8; 32],
     client: [u8; 32],
 }
 
 impl Handshake {
-    /// Returns the server's version of the protocol. Both proofs cover it.
-    pub fn version(&self) -> u8 {
-        self.version
-    }
-
     fn compute_mac(&self, key: &Key, label: &str) -> blake3::Hash {
         let mut h = blake3::Hasher::new_keyed(key);
         h.update(label.as_bytes());
-        h.update(&[self.version]);
+        h.update(&[PROTOCOL_VERSION]);
         h.update(&self.server);
         h.update(&self.client);
         h.finalize()
@@ -86,14 +80,13 @@ impl Handshake {
             return Err(AuthError::NotInit);
         }
         let version = hello[VERSION_AT];
-        if !(OLDEST_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&version) {
+        if version != PROTOCOL_VERSION {
             return Err(AuthError::Version(version));
         }
         let server = hello[NONCE_AT..]
             .try_into()
             .map_err(|_| AuthError::NotInit)?;
         let this = Self {
-            version,
             server,
             client: nonce,
         };
@@ -112,7 +105,6 @@ impl Handshake {
         let (client, tag) = proof.split_at(32);
         let client = client.try_into().map_err(|_| AuthError::Forged)?;
         let this = Self {
-            version: PROTOCOL_VERSION,
             server: nonce,
             client,
         };
@@ -247,11 +239,13 @@ mod tests {
     }
 
     #[test]
-    fn peer_with_a_newer_protocol_version_is_refused_by_that_version() {
-        let mut hello = Handshake::server_hello(&[1; 32]);
-        hello[MAGIC.len()] = 3;
-        let refused = Handshake::answer_hello(&[7; 32], &hello, [2; 32]).err();
-        assert_eq!(refused, Some(AuthError::Version(3)));
+    fn peer_with_another_protocol_version_is_refused_by_that_version() {
+        for version in [1, 3] {
+            let mut hello = Handshake::server_hello(&[1; 32]);
+            hello[MAGIC.len()] = version;
+            let refused = Handshake::answer_hello(&[7; 32], &hello, [2; 32]).err();
+            assert_eq!(refused, Some(AuthError::Version(version)));
+        }
     }
 
     #[test]

@@ -5,19 +5,16 @@
 //! authenticated: see `docs/design/44-init-protocol.md`.
 //!
 //! [`message`] defines requests and events, [`auth`] the handshake and the frames, and [`wire`] the
-//! encoding; [`wire_v1`] is that of version 1. A connection is attached to at most one job.
+//! encoding. A connection is attached to at most one job.
 
 pub mod aligned_hasher;
 pub mod auth;
 mod digest;
 pub mod message;
 pub mod wire;
-pub mod wire_v1;
 
-/// The version of the protocol that this init speaks.
+/// The version of the protocol. Checkpoints hold inits, so a later host must speak this one too.
 pub const PROTOCOL_VERSION: u8 = 2;
-/// The oldest version that a host speaks: a sandbox keeps the init that it was started with.
-pub const OLDEST_PROTOCOL_VERSION: u8 = 1;
 /// The port of init on 127.0.0.1 inside the sandbox.
 pub const PORT: u16 = 7421;
 /// If init starts with this variable, it listens on that port. Services of a group may share a

@@ -49,9 +49,7 @@ impl<'a> Predecessor<'a> {
             index,
         });
         let mut is_frozen = false;
-        if let Ok(running) = sandbox.running_here(state)
-            && !running.local.lacks_user_namespace
-        {
+        if let Ok(running) = sandbox.running_here(state) {
             let _freezer = host.lock_freezer(&sandbox.dir.0).await?;
             is_frozen = running.instance.pause().await.is_ok();
         }

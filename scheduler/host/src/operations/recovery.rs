@@ -132,7 +132,14 @@ async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnStat
         // Another host took over, or a restore was cut short: this copy can never commit again.
         return Ok(false);
     }
-    if is_of_earlier_boot(sandbox, &local) {
+    if local.lacks_user_namespace {
+        tracing::warn!(
+            sandbox = %sandbox.record.name,
+            "cannot adopt a sandbox of release 0.1, restoring the files of its last checkpoint; \
+             start its processes again"
+        );
+    }
+    if local.lacks_user_namespace || is_of_earlier_boot(sandbox, &local) {
         if !local.has_died {
             note_comeback(host, &local)?;
         }

@@ -110,9 +110,6 @@ impl SandboxLog<'_> {
         running: &RunningSandbox,
         after_us: u64,
     ) -> Result<Option<Vec<LogPiece>>> {
-        if running.local.lacks_user_namespace {
-            return Ok(None);
-        }
         // The init of a fork also has the log of its parent.
         let fork_us =
             (self.sandbox.record.forked_from).map_or(0, |_| self.sandbox.record.created_ms * 1000);

@@ -14,7 +14,7 @@ use crate::store::checkpoint_notes::CheckpointNotes;
 use crate::store::records::is_unsealed;
 
 /// Why the processes of release 1415aa3 stay behind: `docs/design/45-user-namespaces.md`.
-pub(crate) const NO_USER_NAMESPACE: &str =
+const NO_USER_NAMESPACE: &str =
     "a release without user namespaces started them, and they cannot move into one";
 
 /// A checkpoint as it is going to be restored.

@@ -18,7 +18,6 @@ use crate::sandbox::call_watch::CallWatch;
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::order::Boundary;
 use crate::sandbox::record::LocalRecord;
-use crate::sandbox::restore_plan::NO_USER_NAMESPACE;
 use crate::state::lease::FreezerLock;
 use crate::turn::command::FinishedCommand;
 
@@ -61,7 +60,7 @@ impl<'a> CallsOfCapture<'a> {
 impl EndingTurn<'_> {
     pub(super) fn choose_demand(&self, command: &FinishedCommand) -> ProcessDemand {
         let is_required = self.sandbox.record.require_processes;
-        choose_demand(command, self.local.lacks_user_namespace, is_required)
+        choose_demand(command, is_required)
     }
 
     pub(super) fn choose_for_untouched(&self, command: &FinishedCommand) -> UntouchedServers {
@@ -78,15 +77,9 @@ impl EndingTurn<'_> {
     }
 }
 
-fn choose_demand(
-    command: &FinishedCommand,
-    lacks_user_namespace: bool,
-    are_processes_required: bool,
-) -> ProcessDemand {
+fn choose_demand(command: &FinishedCommand, are_processes_required: bool) -> ProcessDemand {
     if command.drops_memory {
         ProcessDemand::Dropped("the sandbox was stopped without its memory")
-    } else if lacks_user_namespace {
-        ProcessDemand::Dropped(NO_USER_NAMESPACE)
     } else if command.is_files_only {
         ProcessDemand::Unneeded
     } else if command.must_commit && !are_processes_required {
@@ -146,14 +139,13 @@ mod tests {
     #[test]
     fn only_a_turn_with_work_may_fall_back_to_files_and_a_loss_outranks_all() {
         let checkpoint = FinishedCommand::new(String::new(), String::new());
-        assert_eq!(choose_demand(&checkpoint, false, false), Required);
+        assert_eq!(choose_demand(&checkpoint, false), Required);
         let mut work = FinishedCommand::of_work(String::new(), String::new());
-        assert_eq!(choose_demand(&work, false, false), IfPossible);
-        assert_eq!(choose_demand(&work, false, true), Required);
+        assert_eq!(choose_demand(&work, false), IfPossible);
+        assert_eq!(choose_demand(&work, true), Required);
         work.is_files_only = true;
-        assert_eq!(choose_demand(&work, false, false), Unneeded);
-        assert_eq!(choose_demand(&work, true, true), Dropped(NO_USER_NAMESPACE));
+        assert_eq!(choose_demand(&work, false), Unneeded);
         work.drops_memory = true;
-        assert!(matches!(choose_demand(&work, false, true), Dropped(_)));
+        assert!(matches!(choose_demand(&work, true), Dropped(_)));
     }
 }

@@ -3,12 +3,12 @@
 use crate::error::{Result, SandboxError};
 use std::pin::Pin;
 use std::time::Duration;
+use tidepool_init::MAX_FRAME;
 use tidepool_init::auth::{
     AuthError, CLIENT_PROOF, Handshake, Key, SERVER_HELLO, SERVER_PROOF, Seal,
 };
 use tidepool_init::message::{Event, Request, SignalScope};
 use tidepool_init::wire::Message;
-use tidepool_init::wire_v1;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -53,13 +53,11 @@ pub(super) struct Connection {
 
 pub(super) struct RequestWriter {
     stream: OwnedWriteHalf,
-    version: u8,
     seal: Seal,
 }
 
 pub(super) struct EventReader {
     stream: OwnedReadHalf,
-    version: u8,
     seal: Seal,
 }
 
@@ -102,12 +100,10 @@ impl Connection {
         Ok(Self {
             requests: RequestWriter {
                 stream: to,
-                version: handshake.version(),
                 seal: send,
             },
             events: EventReader {
                 stream: from,
-                version: handshake.version(),
                 seal: receive,
             },
         })
@@ -129,15 +125,11 @@ impl Connection {
 impl RequestWriter {
     pub(super) async fn send(&mut self, request: &Request) -> Result<()> {
         let mut frame = Vec::new();
-        let encoded = match self.version {
-            1 => wire_v1::encode_request(request).ok_or_else(|| {
-                init_error("it is too old for this request; `tidepool restore --force` renews it")
-            })?,
-            _ => request.encode(),
-        };
-        let sealed = self.seal.seal(&encoded, &mut frame);
+        let sealed = self.seal.seal(&request.encode(), &mut frame);
         sealed.map_err(|e| match e {
-            AuthError::TooLong => SandboxError::Invalid("the request is too long".into()),
+            AuthError::TooLong => SandboxError::Invalid(format!(
+                "the request is longer than the limit of {MAX_FRAME} bytes"
+            )),
             e => init_error(e),
         })?;
         self.stream.write_all(&frame).await.map_err(init_error)
@@ -162,10 +154,7 @@ impl EventReader {
         let mut body = vec![0; Seal::body_len(payload_len)];
         stream.read_exact(&mut body).await.map_err(init_error)?;
         let payload = self.seal.open(&body).map_err(init_error)?;
-        match self.version {
-            1 => wire_v1::decode_event(payload).ok_or_else(|| init_error("a malformed event")),
-            _ => Event::decode(payload).map_err(init_error),
-        }
+        Event::decode(payload).map_err(init_error)
     }
 }
 

@@ -1,5 +1,5 @@
-//! Gives the sandboxes of release 1415aa3 a directory of today's kind, so that running ones can be
-//! adopted. They have no disk of their own, so a link to their old directory takes its place.
+//! Gives the sandboxes of release 1415aa3 a directory of today's kind, so that `recovery.rs` ends
+//! and restores running ones. They have no disk, so a link to their old directory replaces it.
 
 use std::fs;
 use std::io::ErrorKind;

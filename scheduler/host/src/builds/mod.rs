@@ -6,14 +6,13 @@ mod used_images;
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::body::Body;
 use futures::StreamExt;
 use tidepool_basics::tasks;
-use tidepool_builder::{BuildError, remove_abandoned_sandboxes};
+use tidepool_builder::BuildError;
 use tidepool_fs::images::ImportLimits;
-use tidepool_host_client::HostClient;
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::teams::TeamInfo;
 use tidepool_proto::api::{BuildEvent, BuildImage, ImageInfo, PruneBuilds, PrunedBuilds};
@@ -38,11 +37,6 @@ use crate::teams::Team;
 
 /// The builds that a daemon runs at once. Others wait.
 static BUILD_SLOTS: Semaphore = Semaphore::const_new(32);
-/// When this daemon last looked for the sandboxes of dead builds.
-static LAST_SWEEP: parking_lot::Mutex<Option<Instant>> = parking_lot::Mutex::new(None);
-/// The most sandboxes of a cluster in which builds start sweeps.
-const MAX_SWEPT: u64 = 1000;
-const SWEEP_PAUSE: Duration = Duration::from_secs(15 * 60);
 const RENEWAL_PAUSE: Duration = Duration::from_millis(GRACE_MS / 3);
 /// The builder walks trees by recursion.
 const STACK_BYTES: usize = 32 << 20;
@@ -63,7 +57,6 @@ pub(crate) fn start_build(
     let (events, receiver) = mpsc::channel(QUEUED_EVENTS);
     tasks::spawn(async move {
         let _slot = BUILD_SLOTS.acquire().await;
-        sweep_if_due(&host);
         let is_named = !request.name.is_empty();
         let built = match team {
             Some(team) => build_within_quotas(&host, &team.info, request, events.clone()).await,
@@ -207,27 +200,6 @@ pub(crate) async fn end_commands(host: &Host) {
     }
 }
 
-/// A sweep reads all records, so in a large cluster only `build prune` makes one.
-fn sweep_if_due(host: &Arc<Host>) {
-    let mut last = LAST_SWEEP.lock();
-    if last.is_some_and(|at| at.elapsed() < SWEEP_PAUSE) {
-        return;
-    }
-    *last = Some(Instant::now());
-    let host = host.clone();
-    tasks::spawn(async move {
-        if (host.sandboxes.count_all().await).is_ok_and(|count| count <= MAX_SWEPT) {
-            sweep_sandboxes(HostClient::on_socket(&host.config.socket)).await;
-        }
-    });
-}
-
-async fn sweep_sandboxes(client: HostClient) {
-    if let Err(error) = remove_abandoned_sandboxes(&client).await {
-        tracing::warn!(%error, "cannot remove the sandboxes of dead builds");
-    }
-}
-
 fn check_key(key: &str) -> Result<()> {
     // The builder's own keys have a space.
     if key.is_empty() || key.len() > MAX_KEY || key.contains(' ') {
@@ -277,14 +249,11 @@ pub(crate) async fn upload_context(
     Cache { host, team }.import_context(key, &path).await
 }
 
-/// Removes old entries of the cache, and the sandboxes of dead builds.
+/// Removes old entries of the cache.
 pub(crate) async fn prune_builds(
     host: &Host,
     team: Option<&str>,
     request: &PruneBuilds,
 ) -> Result<PrunedBuilds> {
-    if request.apply && team.is_none() {
-        sweep_sandboxes(HostClient::on_socket(&host.config.socket)).await;
-    }
     Cache { host, team }.prune(request).await
 }

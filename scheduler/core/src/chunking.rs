@@ -32,10 +32,10 @@ pub enum ChunkingError<E> {
     #[error(transparent)]
     Sink(E),
     /// The recipe would exceed its bound of segments.
-    #[error("the content needs {0} segments, more than a recipe may have")]
+    #[error("the content needs {0} segments, and a recipe may have {MAX_SEGMENTS}")]
     TooManySegments(usize),
     /// A blob (a tree node or a recipe) exceeds its bound.
-    #[error("a blob of {0} bytes is more than one may have")]
+    #[error("a blob of {0} bytes exceeds {MAX_BLOB_LEN} bytes or {MAX_BLOB_CHUNKS} chunks")]
     BlobTooLong(usize),
 }
 

@@ -31,8 +31,14 @@ pub struct Answer {
 }
 
 impl Answer {
-    pub fn fits_journal(&self) -> bool {
-        self.body.len() <= MAX_BODY
+    pub fn check_fits_journal(&self) -> Result<(), String> {
+        if self.body.len() <= MAX_BODY {
+            return Ok(());
+        }
+        let mib = MAX_BODY >> 20;
+        Err(format!(
+            "its answer exceeds the journal's limit of {mib} MiB"
+        ))
     }
 }
 

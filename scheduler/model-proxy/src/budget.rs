@@ -39,6 +39,10 @@ pub(crate) struct Reservation {
 }
 
 impl Reservation {
+    pub(crate) fn read_limit(&self) -> usize {
+        self.budget.limit
+    }
+
     pub(crate) fn has_most_of_budget(&self) -> bool {
         self.bytes > self.budget.limit / 2
     }

@@ -44,8 +44,11 @@ impl OverflowWriter {
             // A retry would fail again, even if it were alone.
             Err(_) if memory.has_most_of_budget() => Err(ProxyError::refuse(
                 StatusCode::PAYLOAD_TOO_LARGE,
-                "even compressed, the response exceeds the model proxy's memory for this sandbox; \
-                 ask for a shorter response",
+                format!(
+                    "even compressed, the response exceeds the model proxy's memory for this \
+                     sandbox, which is {} MiB; ask for a shorter response",
+                    memory.read_limit() >> 20
+                ),
             )),
             grown => grown,
         }

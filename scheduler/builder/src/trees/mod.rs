@@ -161,7 +161,9 @@ impl Trees<'_> {
         let entries = vec![self.store_entry(Vec::new(), root, 0)?];
         let value = TreeNode { entries }.encode_linked();
         if value.bytes.len() > MAX_CHUNK_LEN {
-            return Err(BuildError::invalid("the root directory is too large"));
+            return Err(BuildError::invalid(format!(
+                "the entry of the root directory exceeds {MAX_CHUNK_LEN} bytes"
+            )));
         }
         let links = value.within(0..value.bytes.len());
         let name = self.key.name_linked(&value.bytes, &links);
@@ -179,7 +181,9 @@ impl Trees<'_> {
             if !entries.is_empty() {
                 let value = TreeNode { entries }.encode_linked();
                 if value.bytes.len() > MAX_NODE_LEN {
-                    return Err(BuildError::invalid("a directory has too many entries"));
+                    return Err(BuildError::invalid(format!(
+                        "the entries of a directory exceed {MAX_NODE_LEN} bytes"
+                    )));
                 }
                 let sink = &mut *self.sink;
                 let mut emit =

@@ -156,7 +156,8 @@ impl Agent {
         sandbox::mount_disk(start.spec.disk_bytes.unwrap_or(start.disk_bytes))?;
         let mut base = None;
         if let Some((serial, tree)) = start.base {
-            let geometry = Geometry::new(start.disk_bytes).context("the disk is too large")?;
+            let geometry =
+                Geometry::new(start.disk_bytes).context("the disk is larger than 15 TiB")?;
             base = Some((
                 serial,
                 load_tree(tree, geometry, None, &mut Host::new(stream))?.index,

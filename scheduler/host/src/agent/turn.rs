@@ -37,9 +37,7 @@ impl AgentTurn {
         stored: Option<Claim>,
         gone: CancellationToken,
     ) -> Result<Claim> {
-        if !answer.fits_journal() {
-            return Err(HostError::failed("its answer is too large for the journal"));
-        }
+        answer.check_fits_journal().map_err(HostError::failed)?;
         if let Some(stored) = stored {
             let _state = self.instance.lock_state().await?;
             if stored.survives_restore() {

@@ -89,8 +89,11 @@ pub(crate) fn choose_size(limit: u64) -> u64 {
 }
 
 pub(super) fn choose_geometry(limit: u64) -> Result<Geometry> {
-    let geometry = Geometry::new(choose_size(limit));
-    geometry.ok_or_else(|| HostError::invalid(format!("a disk of {limit} bytes is too large")))
+    Geometry::new(choose_size(limit)).ok_or_else(|| {
+        HostError::invalid(format!(
+            "a disk of {limit} bytes is too large: with its spare space, it may have 15 TiB"
+        ))
+    })
 }
 
 pub(crate) fn write_empty_disk(image: &File, limit: u64) -> Result<()> {

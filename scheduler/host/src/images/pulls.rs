@@ -188,7 +188,9 @@ impl Puller {
                 layers: manifest.layers,
             });
         }
-        Err(HostError::invalid("its indexes nest too deep"))
+        Err(HostError::invalid(format!(
+            "its indexes nest deeper than {MAX_NESTING} levels"
+        )))
     }
 
     /// Returns the records of the layers, after fetching those that the domain lacks.

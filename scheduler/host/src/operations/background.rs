@@ -217,9 +217,10 @@ pub(crate) async fn list_jobs(host: &Host, which: &SandboxRef) -> Result<Vec<Job
             let texts = details.request.argv.iter().chain(&details.request.env);
             bytes += texts.map(Vec::len).sum::<usize>();
             if bytes > MAX_LISTED_BYTES {
-                return Err(SandboxError::Invalid(
-                    "the commands are too long to list".into(),
-                ));
+                return Err(SandboxError::Invalid(format!(
+                    "the commands are too long to list: they exceed {} MiB",
+                    MAX_LISTED_BYTES >> 20
+                )));
             }
             listed.push(describe_job(member.service, job.pid, details));
         }

@@ -62,7 +62,9 @@ async fn end_sandbox(host: &Host, sandbox: &Sandbox) -> Result<()> {
         return ended;
     }
     host.backends.kill(&sandbox.instance_name()?).await?;
-    Err(HostError::failed("its last checkpoint took too long"))
+    Err(HostError::failed(format!(
+        "its last checkpoint took longer than {COMMIT_TIME:?}"
+    )))
 }
 
 /// Takes the last checkpoint, with the processes if that is possible.

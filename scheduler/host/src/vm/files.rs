@@ -46,7 +46,7 @@ pub(super) fn read_files(
 ) -> Result<ReadFiles> {
     let shape = guest.identity.shape;
     let geometry = Geometry::new(shape.disk_bytes)
-        .ok_or_else(|| HostError::failed("the disk is too large"))?;
+        .ok_or_else(|| HostError::failed("the disk is larger than 15 TiB"))?;
     let request = Request::SendFiles {
         serial,
         base: base.as_ref().map(|base| base.serial),

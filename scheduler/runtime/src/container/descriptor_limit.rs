@@ -11,7 +11,7 @@ const MAX_OPEN_FILES: u64 = 1 << 20;
 /// CRIU needs 32 numbers, below its limit rounded down to a multiple of 128.
 const KEPT_FOR_CRIU: u64 = 256;
 
-fn read_own_limit() -> u64 {
+pub(crate) fn read_own_limit() -> u64 {
     getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX)
 }
 

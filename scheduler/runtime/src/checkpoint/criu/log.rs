@@ -135,7 +135,7 @@ const EXPLANATIONS: &[(&[&str], &str)] = &[
     ),
     (
         &["ghost", "increase limit"],
-        "a process holds a deleted file that is too large",
+        "a process holds a deleted file that is larger than 1 GiB",
     ),
     (
         &["Can't lookup mount"],

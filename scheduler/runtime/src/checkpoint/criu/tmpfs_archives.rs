@@ -193,7 +193,7 @@ fn list_entries(root: &Path, max_entries: usize) -> io::Result<Vec<Entry>> {
             for child in fs::read_dir(root.join(&path))? {
                 pending.push(path.join(child?.file_name()));
                 if entries.len() + pending.len() > max_entries {
-                    return Err(io::Error::other("too many files"));
+                    return Err(io::Error::other(format!("more than {max_entries} files")));
                 }
             }
             pending[first..].sort_unstable();

@@ -67,7 +67,9 @@ impl ProcessMemory {
                     }
                 }
                 if found.len() > MAX_MATCHES {
-                    return Err(io::Error::other("its memory has too many matches"));
+                    return Err(io::Error::other(format!(
+                        "its memory has more than {MAX_MATCHES} matches"
+                    )));
                 }
             }
         }

@@ -213,9 +213,10 @@ impl FrozenSandbox {
             return Ok(());
         }
         Err(io::Error::other(format!(
-            "{} holds descriptor {fd}, too near the host's limit of open files for a restore; \
+            "{} holds descriptor {fd}, too near the host's limit of open files ({}) for a restore; \
              start it with a lower `ulimit -n`",
-            self.describe_process(pid)
+            self.describe_process(pid),
+            descriptor_limit::read_own_limit()
         )))
     }
 

@@ -63,7 +63,10 @@ impl Images {
         }
         let bytes = self.read_bytes(name, MAX_IMAGE_BYTES)?;
         if bytes.len() as u64 == MAX_IMAGE_BYTES {
-            return Err(io::Error::other(format!("the image {name} is too large")));
+            return Err(io::Error::other(format!(
+                "the image {name} is too large: it reaches {} MiB",
+                MAX_IMAGE_BYTES >> 20
+            )));
         }
         Image::decode(&bytes, usize::MAX)
     }

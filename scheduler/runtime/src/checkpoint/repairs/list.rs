@@ -58,7 +58,11 @@ impl Repairs {
         }
         let json = serde_json::to_vec(self)?;
         if json.len() as u64 > MAX_FILE_BYTES {
-            let text = "the processes hold too many sockets and removed files; close some";
+            let text = format!(
+                "the processes hold too many sockets and removed files for a list of {} MiB; \
+                 close some",
+                MAX_FILE_BYTES >> 20
+            );
             return Err(io::Error::other(text));
         }
         fs::write(images.join(FILE), json)

@@ -112,8 +112,9 @@ impl FoundDirs {
             path.iter().count() > MAX_DEPTH || path.as_os_str().len() > MAX_PATH_BYTES;
         if is_too_deep || self.dirs.len() >= MAX_DIRS || link.iter().count() > 2 * MAX_DEPTH {
             return Err(io::Error::other(format!(
-                "processes hold too many or too deep removed directories, such as {}; \
-                 let them leave",
+                "processes hold too many or too deep removed directories, such as {}; the limits \
+                 are {MAX_DIRS} directories, {MAX_DEPTH} levels and {MAX_PATH_BYTES} bytes of a \
+                 path; let them leave",
                 path.display()
             )));
         }

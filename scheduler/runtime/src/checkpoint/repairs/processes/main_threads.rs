@@ -123,7 +123,10 @@ impl FoundProcesses {
     /// Adds a cover, and returns the path at which to make its file.
     fn add_cover(&mut self, target: String, work: &Path) -> io::Result<PathBuf> {
         if self.covers.len() >= MAX_COVERS {
-            let text = "too many processes have no main thread, or are children of such";
+            let text = format!(
+                "too many processes have no main thread, or are children of such: they need more \
+                 than {MAX_COVERS} mounts"
+            );
             return Err(io::Error::other(text));
         }
         let source = work.join(format!("cover-{}", self.covers.len()));

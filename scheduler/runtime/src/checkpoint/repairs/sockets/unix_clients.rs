@@ -73,7 +73,7 @@ pub(crate) fn find_queues(
         }
         count += clients.len();
         let queue = AcceptQueue { listener, clients };
-        let obstacle = (count > MAX_CLIENTS).then_some("there are too many");
+        let obstacle = (count > MAX_CLIENTS).then(|| format!("there are more than {MAX_CLIENTS}"));
         if let Some(obstacle) = obstacle.or(queue.find_obstacle(sandbox, &socket)?) {
             return Err(io::Error::other(format!(
                 "clients wait at a unix socket of {}, and {obstacle}; retry when it has accepted \
@@ -92,24 +92,26 @@ impl AcceptQueue {
         &self,
         sandbox: &FrozenSandbox,
         listener: &OwnedFd,
-    ) -> io::Result<Option<&'static str>> {
+    ) -> io::Result<Option<String>> {
         let info = sandbox.read_fdinfo(self.listener)?;
         if find_field(&info, "scm_fds:").is_some_and(|count| count != "0") {
-            return Ok(Some("one has sent descriptors"));
+            return Ok(Some("one has sent descriptors".into()));
         }
         if has_event(listener, PollFlags::RDHUP)? {
-            return Ok(Some("it is shut down"));
+            return Ok(Some("it is shut down".into()));
         }
         for inode in self.clients.iter().filter(|inode| **inode != 0) {
             let Some(holders) = sandbox.sockets.get(inode) else {
-                return Ok(Some("one is outside the sandbox"));
+                return Ok(Some("one is outside the sandbox".into()));
             };
             if holders.len() > MAX_HOLDERS {
-                return Ok(Some("too many descriptors share one"));
+                return Ok(Some(format!(
+                    "more than {MAX_HOLDERS} descriptors share one"
+                )));
             }
             let socket = sandbox.duplicate(holders[0])?;
             if read_address(&socket)? != UnixAddress::Unnamed {
-                return Ok(Some("one has an address of its own"));
+                return Ok(Some("one has an address of its own".into()));
             }
             let watches = sandbox.find_watches(&fstat(&socket)?)?;
             // Processes that share an instance list the same entry. One of them can add it again.
@@ -121,7 +123,7 @@ impl AcceptQueue {
             });
             let held: BTreeSet<_> = held.map(key).collect();
             if !watches.iter().all(|watch| held.contains(&key(watch))) {
-                return Ok(Some("epoll watches one under a closed descriptor"));
+                return Ok(Some("epoll watches one under a closed descriptor".into()));
             }
         }
         Ok(None)

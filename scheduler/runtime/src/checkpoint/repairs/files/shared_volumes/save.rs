@@ -111,7 +111,7 @@ impl Saver<'_> {
         let is_usable = |path: &Path| is_plain_path(path) && path.to_str().is_some();
         if !is_usable(&self.files.join(&source)) || !is_usable(&mount.point) {
             return Err(io::Error::other(
-                "it has moved to a path that is too long or no UTF-8",
+                "it has moved to a path that is longer than 1024 bytes or no UTF-8",
             ));
         }
         Ok(SavedMount {

@@ -43,7 +43,10 @@ pub(crate) fn save_group_connections(members: &[FrozenMember], dir: &Path) -> io
     let connections = with_peers(members, |peers| save_connections(peers, &queued))?;
     let json = serde_json::to_vec(&connections)?;
     if json.len() as u64 > MAX_FILE_BYTES {
-        let text = "the services hold too many connections; close some";
+        let text = format!(
+            "the services hold too many connections for a list of {} MiB; close some",
+            MAX_FILE_BYTES >> 20
+        );
         return Err(io::Error::other(text));
     }
     fs::write(dir.join(FILE), json)

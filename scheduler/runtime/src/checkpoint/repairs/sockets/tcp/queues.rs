@@ -37,7 +37,10 @@ pub(super) fn peek_unread(receiver: &OwnedFd) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; len.min(MAX_QUEUE_BYTES)];
     // A peek at an empty queue would take a pending error away from the sandbox.
     if len > 0 && peek_into(receiver, &mut bytes)? != len {
-        let text = "urgent data or too many bytes wait in a TCP connection; let them be read";
+        let text = format!(
+            "urgent data or more than {} MiB wait in a TCP connection; let them be read",
+            MAX_QUEUE_BYTES >> 20
+        );
         return Err(io::Error::other(text));
     }
     Ok(bytes)

@@ -90,7 +90,8 @@ struct Saver<'a> {
 impl Saver<'_> {
     fn push(&mut self, connection: Connection) -> io::Result<()> {
         if Instant::now() > self.until {
-            let text = "the TCP connections inside take too long to save; close some";
+            let text =
+                format!("saving the TCP connections inside takes over {SAVE_TIME:?}; close some");
             return Err(io::Error::other(text));
         }
         self.saved.push(connection);
@@ -130,7 +131,10 @@ impl Saver<'_> {
         let has_all = || Ok(count_unsent(&sender)? == 0);
         let mut bytes = peek_unread(&receiver)?;
         if bytes.len() + unsent > MAX_QUEUE_BYTES {
-            return Err(io::Error::other("too many bytes wait in a TCP connection"));
+            return Err(io::Error::other(format!(
+                "more than {} MiB wait in a TCP connection",
+                MAX_QUEUE_BYTES >> 20
+            )));
         }
         if unsent > 0 && from.end.stopped_writing {
             pull_unsent(&receiver, unsent, has_all)?;

@@ -105,8 +105,9 @@ impl Gate {
             Some(e) if e.kind == ErrorKind::Fenced => return Err(e.into()),
             Some(e) => e.message,
             None if !is_in_time => {
-                let limit = *self.entry.turn.instance.host.config.answers.checkpoint_limit;
-                format!("its checkpoint takes longer than {limit:?}")
+                let answers = &self.entry.turn.instance.host.config.answers;
+                let limit = answers.checkpoint_limit;
+                format!("its checkpoint takes longer than {limit}")
             }
             None if sandbox.order().is_overdue() && !self.entry.turn.instance.must_succeed() => {
                 "streams have prevented a checkpoint for five minutes".to_owned()

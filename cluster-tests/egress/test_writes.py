@@ -72,7 +72,7 @@ def test_stream_passes_while_it_is_recorded(create, outside):
 
 def test_heartbeat_waits_alone_and_passes_once_it_is_repeatable(create, host):
     box = create("--writes once --repeatable @models=api.good.test")
-    assert "tidepool.repeatable-writes" in host.cli(f"sandbox show {box.id}")["needs"]
+    assert host.cli(f"sandbox show {box.id}")["needs"] == ["tidepool.egress"]
     call = "ask('/v1/chat/completions', 'a')"
     expect(box, ("ask('/beat?at=1', '')", "201"), (call, "201 - 1"))
     box.rollback("@1")

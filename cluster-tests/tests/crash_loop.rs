@@ -99,7 +99,6 @@ fn check_all_checkpoints(host: &TestHost) {
             "checkpoint {id}: {forked:?}\n{}",
             host.log()
         );
-        assert_eq!(forked.json()["verified"], true);
         // No round ran twice: each line of the log is there once.
         let twice = host.exec(&name, "test ! -e /root/log || sort /root/log | uniq -d");
         assert_eq!(

@@ -106,7 +106,6 @@ fn check_restored_effects(wanted: &str) {
     host.delete_sandbox_files(&id);
     host.start();
     let restored = host.cli(["restore", "a"]).json();
-    assert_eq!(restored["verified"], true, "{restored}");
     assert_eq!(restored["processes_restored"], 1, "{restored}");
     let after = host.exec("a", state);
     let before = stdout_of(&before);

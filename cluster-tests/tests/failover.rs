@@ -290,7 +290,11 @@ fn sandbox_that_no_host_can_restore_goes_back_only_if_it_accepts_that() {
     let mut fleet = Fleet::with_options(3, |_| options.clone());
     let create = ["sandbox", "create", "--image", "small"];
     let stays = &["stays", "--if-unrestorable=wait"][..];
-    for arguments in [stays, &["goes-back", "--accept-older"], &["keeps-files"]] {
+    for arguments in [
+        stays,
+        &["goes-back", "--if-unrestorable=older"],
+        &["keeps-files"],
+    ] {
         fleet.host(0).cli([&create[..], arguments].concat()).json();
         fleet.host(0).exec(arguments[0], "echo 1 > /root/f");
         let start = "echo 2 > /root/f; touch /unrestorable; sleep 1000 >/dev/null 2>&1 &";

@@ -123,7 +123,9 @@ fn host_without_criu_commits_files_and_refuses_processes() {
     let host = TestHost::with_criu(Path::new("/nonexistent/criu"));
     let status = host.cli(["status"]).json();
     assert!(
-        status["warnings"].to_string().contains("/nonexistent/criu"),
+        status["conditions"]
+            .to_string()
+            .contains("/nonexistent/criu"),
         "{status}"
     );
     let start_process = "setsid sleep 1000 >/dev/null 2>&1 & until pgrep -x sleep; do :; done";
@@ -161,7 +163,7 @@ fn host_warns_of_runc_without_security_fixes() {
     fs::write(&old, script).expect("written");
     fs::set_permissions(&old, fs::Permissions::from_mode(0o755)).expect("executable");
     let host = TestHost::with_options(["--runc".into(), old.into()]);
-    let warnings = host.cli(["status"]).json()["warnings"].to_string();
+    let warnings = host.cli(["status"]).json()["conditions"].to_string();
     assert!(warnings.contains("runc 1.1.5+ds1"), "{warnings}");
 }
 

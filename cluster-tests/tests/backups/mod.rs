@@ -34,7 +34,7 @@ fn move_key(host: &TestHost, verb: &str, dir: &Path) -> Value {
 }
 
 fn read_warnings(host: &TestHost) -> String {
-    run(host, "status").json()["warnings"].to_string()
+    run(host, "status").json()["conditions"].to_string()
 }
 
 /// Gives `web` memory, a journaled result and an annotation. Returns that result's output.

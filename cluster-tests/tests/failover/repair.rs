@@ -14,7 +14,7 @@ fn short_certificates() -> Vec<OsString> {
 
 fn read_warnings(host: &TestHost) -> String {
     let status: Value = serde_json::from_str(&host.cli(["status"]).stdout).unwrap_or_default();
-    status["warnings"].to_string()
+    status["conditions"].to_string()
 }
 
 fn refound(host: &TestHost, more: &[&str]) -> Value {

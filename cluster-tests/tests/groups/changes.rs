@@ -93,10 +93,7 @@ fn services_share_new_limits_over_restores_and_forks() {
     run_in(&host, "g/app", &format!("! {allocate}"));
     let resized = run(&host, "sandbox resize g --memory 1GiB --pids 800");
     assert_eq!(resized["limits"]["memory_bytes"], 1 << 30);
-    assert_eq!(
-        resized["needs"],
-        json!(["tidepool.groups", "tidepool.group-resize"])
-    );
+    assert!(resized["needs"].is_null(), "{resized}");
     let check = |name: &str| {
         assert_eq!(read_pid_limits(&host, name), [200, 600], "{name}");
         run_in(&host, &format!("{name}/app"), allocate);
@@ -108,7 +105,6 @@ fn services_share_new_limits_over_restores_and_forks() {
     let call = calls::fork_sandbox("g", &serde_json::from_value(request).unwrap());
     let fork = json!(host.api().ask(call).unwrap().sandbox);
     assert_eq!(fork["limits"]["cpu_millis"], 1000);
-    assert_eq!(fork["needs"], resized["needs"]);
     check("f");
     run(&host, "restore --force --files-only g");
     check("g");
@@ -131,12 +127,7 @@ fn named_volume_lies_in_the_default_service_and_takes_changes_from_outside() {
         let refusal = format!("{:#}", create(taken).unwrap_err());
         assert!(refusal.contains("overlap"), "{refusal}");
     }
-    assert!(
-        create("/out")
-            .unwrap()
-            .needs
-            .contains(&"tidepool.group-volumes".into())
-    );
+    assert_eq!(create("/out").unwrap().needs, [""; 0]);
     assert_eq!(run(&host, "volume show out")["writer"]["path"], "/db/out");
     run_in(&host, "g/app", "test ! -e /out");
     // The default service has the names of its group too.

@@ -20,7 +20,7 @@ fn full_disk_is_announced_and_an_automatic_rule_keeps_turns_going() {
     host.create("writer");
     run_cli(&host, "retention set --keep-last 2").json();
     let rewrite = "head -c 20M /dev/urandom > /root/blob && sha1sum /root/blob > /root/sum";
-    let read_warnings = || run_cli(&host, "status").json()["warnings"].to_string();
+    let read_warnings = || run_cli(&host, "status").json()["conditions"].to_string();
     assert!(read_warnings().contains("without --auto"));
     host.wait_for_condition("retention_manual");
     let mut turns = 0;

@@ -1,6 +1,6 @@
 //! With `--own-size`, programs count the CPUs and the memory of their sandbox.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::{EXIT_INVALID, exit_code_of, stdout_of, verdict_of};
 use tidepool_cluster_tests::{
@@ -198,7 +198,7 @@ fn sandbox_without_the_option_has_none_of_its_parts() {
     let expected = format!("0\n0\n0\n{}\n", count_host_cpus());
     assert_eq!(print(&host, "plain", count_parts), expected);
     let sized = ask(&host, "sandbox create sized small --cpus 1 --own-size").json();
-    assert_eq!(sized["needs"], json!(["tidepool.own-size"]));
+    assert!(sized["own_size"] == true && sized["needs"].is_null());
     host.exec("sized", "sleep 9999 >/dev/null 2>&1 &");
     host.kill_and_restore("sized");
     assert_eq!(print(&host, "sized", count_parts), "4\n1\n1\n1\n");

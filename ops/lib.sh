@@ -35,7 +35,7 @@ export DEBIAN_FRONTEND=noninteractive
 export TIDEPOOL_REGISTRIES="${TIDEPOOL_REGISTRIES:-none}"
 
 # The commit from which the upgrade tests start.
-export LAST_RELEASE=9e7b7274
+export LAST_RELEASE=d269220a
 
 # RocksDB as ops/lib/build-rocksdb compiles it, one directory for each version.
 rocksdb_version="$(sed -n '/^name = "librocksdb-sys"$/{n;s/^version = "\(.*\)"$/\1/p}' "$TIDEPOOL_ROOT/Cargo.lock")"

@@ -153,6 +153,11 @@ impl Fleet {
 
     /// Adds a host that has no store node. The network has room for only one such host.
     pub fn add_host_without_store(&mut self) {
+        self.prepare_host_without_store().start();
+    }
+
+    /// Like [`Self::add_host_without_store`], for a host whose daemon does not run yet.
+    pub fn prepare_host_without_store(&mut self) -> &mut TestHost {
         let i = self.hosts.len();
         let first = self.hosts[0].state();
         let mut host = self.prepare(network_number(i), Vec::new());
@@ -165,8 +170,8 @@ impl Fleet {
         for store in 0..i {
             host.add_option("--store", self.addr(store));
         }
-        host.start();
         self.hosts.push(host);
+        &mut self.hosts[i]
     }
 
     /// Ends the last host, which was removed from the cluster and so cannot start again.
@@ -196,7 +201,13 @@ impl Fleet {
 
     /// Lets another machine join, which must fail. Returns its log.
     pub fn refuse(&self, token: &str) -> String {
+        self.refuse_release(None, token)
+    }
+
+    /// Like [`Self::refuse`], with the daemon of a release if one is given.
+    pub fn refuse_release(&self, release: Option<&Release>, token: &str) -> String {
         let mut host = self.prepare(CLIENT_HOST, vec!["--join".into(), token.into()]);
+        host.use_release(release);
         host.needs_cleaning = false;
         host.start_refused()
     }
@@ -276,6 +287,21 @@ impl Fleet {
             self.kill_machine(i);
         }
         self.start_daemons();
+    }
+
+    /// Stops all daemons at once, and starts those of this checkout. The sandboxes stay.
+    pub fn upgrade_all(&mut self) {
+        std::thread::scope(|scope| {
+            for host in &mut self.hosts {
+                scope.spawn(move || host.stop());
+            }
+        });
+        for host in &mut self.hosts {
+            host.use_release(None);
+        }
+        self.start_daemons();
+        self.wait_for_active_hosts();
+        self.wait_for_replicas(self.hosts.len().min(3) as u64);
     }
 
     /// Starts all daemons together, since the store needs a majority of its nodes.

@@ -303,7 +303,7 @@ impl TestHost {
             .append(true)
             .open(self.dir.join("log"))
             .expect("a log file");
-        let mut command = prepare_program(&self.daemon_release, "tidepool-host");
+        let mut command = prepare_program(self.daemon_release.as_ref(), "tidepool-host");
         command
             .arg("--state-dir")
             .arg(self.state())
@@ -397,7 +397,16 @@ impl TestHost {
 
     /// Prepares a run of the command line with `--json`.
     pub fn command<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Command {
-        let mut command = prepare_program(&self.client_release, "tidepool");
+        self.command_of(self.client_release.as_ref(), args)
+    }
+
+    /// Like [`Self::command`], with the command line of a release, or with `None` of this checkout.
+    pub fn command_of<S: AsRef<OsStr>>(
+        &self,
+        release: Option<&Release>,
+        args: impl IntoIterator<Item = S>,
+    ) -> Command {
+        let mut command = prepare_program(release, "tidepool");
         command
             // It would override the socket, and send the command to a real cluster.
             .env_remove("TIDEPOOL_HOSTS")
@@ -458,6 +467,10 @@ impl TestHost {
     pub fn wait_until_dead(&self, name: &str) {
         let api = self.api();
         wait_until("the sandbox is dead", || {
+            // The typed client need not understand the daemon of an old release.
+            if self.client_release.is_some() {
+                return self.cli(["sandbox", "show", name]).json()["state"] == "dead";
+            }
             let shown = api.ask(calls::show_sandbox(name));
             shown.expect("the sandbox exists").state == SandboxState::Dead
         });
@@ -612,7 +625,8 @@ impl TestHost {
     }
 }
 
-fn prepare_program(release: &Option<Release>, name: &str) -> Command {
+/// Prepares a run of a program of a release, or with `None` of this checkout.
+pub fn prepare_program(release: Option<&Release>, name: &str) -> Command {
     match release {
         Some(release) => release.command(name),
         None => Command::new(program(name)),

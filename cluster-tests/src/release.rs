@@ -33,9 +33,9 @@ impl Release {
         command
     }
 
-    /// Returns the directory with its Python package, if it has one.
-    pub fn find_python_client(&self) -> Option<PathBuf> {
-        Some(self.dir.join("python")).filter(|dir| dir.join("tidepool").exists())
+    /// Returns the directory with its Python package.
+    pub fn locate_python_client(&self) -> PathBuf {
+        self.dir.join("python")
     }
 }
 

@@ -3,7 +3,7 @@
 //! Each gets errors of its own, and the turns of a neighbour are committed meanwhile.
 
 mod computing;
-mod expiry;
+pub(crate) mod expiry;
 mod host_disk;
 mod own_size;
 mod resizing;

@@ -165,7 +165,7 @@ pub(crate) fn check_replacements_of_the_guard(release: &str) {
     let released = fleet.list_guards(0);
     fleet.host_mut(0).stop();
     wait_until("it is frozen", || is_frozen(fleet.host(0), &id));
-    fleet.host_mut(0).daemon_release = None;
+    fleet.host_mut(0).use_release(None);
     fleet.host_mut(0).start();
     wait_for_new_twins(&fleet, &released);
     assert_eq!(ask_counter(fleet.host(0), "a"), Some(2));

@@ -45,10 +45,10 @@ fn make_resting_sandboxes(host: &TestHost) -> [&'static str; 4] {
 }
 
 /// A direct client of a host's own store.
-struct StoreReader(tokio::runtime::Runtime, Client);
+pub(crate) struct StoreReader(tokio::runtime::Runtime, Client);
 
 impl StoreReader {
-    fn connect(host: &TestHost) -> Self {
+    pub(crate) fn connect(host: &TestHost) -> Self {
         let identity = host.state().with_file_name("operator");
         issue_certificate(&host.state().join("store"), "operator", &identity);
         let identity = ClientIdentity::load(&identity).unwrap();
@@ -58,18 +58,18 @@ impl StoreReader {
         Self(runtime, client)
     }
 
-    fn read_now_ms(&self) -> u64 {
+    pub(crate) fn read_now_ms(&self) -> u64 {
         let report = self.0.block_on(self.1.read_upkeep()).unwrap();
         report.agreed_ms.unwrap_or(0)
     }
 
     /// Returns the time from which the expiry of a sandbox counts.
-    fn read_rest_ms(&self, id: &str) -> Option<u64> {
+    pub(crate) fn read_rest_ms(&self, id: &str) -> Option<u64> {
         let rest = self.0.block_on(self.1.read_rest(id.parse().unwrap()));
         rest.unwrap()?.since_ms
     }
 
-    fn read_image_mark(&self, name: &str) -> Option<u64> {
+    pub(crate) fn read_image_mark(&self, name: &str) -> Option<u64> {
         let facts = self.0.block_on(self.1.read_expiry_facts()).unwrap();
         facts.image_marks.get(name).copied()
     }
@@ -254,7 +254,7 @@ fn check_wrong_clock(host: &TestHost, days: &Path, wrong_node: &str) {
     std::fs::write(days, "40").unwrap();
     let expected = format!("the clock of {wrong_node} is 40 days ahead");
     wait_until("a condition names the clock", || {
-        run(host, "status")["warnings"]
+        run(host, "status")["conditions"]
             .to_string()
             .contains(&expected)
     });

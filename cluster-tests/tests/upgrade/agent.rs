@@ -8,7 +8,7 @@ use tidepool_cluster_tests::output::id_of;
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{CommandOutput, TestHost, wait_until};
 
-use super::{FIFTH, LAST, SIXTH, upgrade_daemon};
+use super::{FIFTH, LAST, SEVENTH, SIXTH, upgrade_daemon};
 
 const LATENCY: Duration = Duration::from_millis(100);
 /// The step in which the sandbox dies.
@@ -17,6 +17,12 @@ const STEP: usize = 5;
 #[test]
 fn agent_of_the_last_release_goes_on_with_its_journal() {
     check_agent(LAST);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn agent_of_the_seventh_release_goes_on_with_its_journal() {
+    check_agent(SEVENTH);
 }
 
 #[test]

@@ -4,9 +4,7 @@ use serde_json::{Value, json};
 use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::output::{EXIT_CORRUPTION, stdout_of};
 use tidepool_cluster_tests::release::Release;
-use tidepool_cluster_tests::{
-    CommandOutput, StoreProcess, TestHost, issue_certificate, wait_until,
-};
+use tidepool_cluster_tests::{CommandOutput, TestHost, wait_until};
 
 use super::THIRD;
 
@@ -100,29 +98,4 @@ fn checkpoints_that_lack_chunks_heal_after_the_upgrade() {
     host.wait_for_end_of_condition("history_broken");
     assert_eq!(run_cli(&host, "gc run").json()["missing"], 0);
     run_cli(&host, "scrub start --wait").json();
-}
-
-#[test]
-#[ignore = "builds another release: ops/test --long"]
-fn store_makes_a_host_that_names_collected_chunks_capture_again() {
-    let dir = tempfile::tempdir_in("/var/tmp").unwrap();
-    let data = dir.path().join("data");
-    let store = StoreProcess::start(&data, "127.0.0.1:0");
-    let [identity, operator] =
-        ["host", "operator"].map(|role| issue_certificate(&data, role, &dir.path().join(role)));
-    let mut host = TestHost::prepare();
-    host.use_release(Some(&Release::find(THIRD)));
-    host.add_option("--store", &store.addr);
-    host.add_option("--store-identity", identity);
-    host.start();
-    host.import_small();
-    run_cli(&host, "sandbox create web small --ignore *.tmp").json();
-    host.exec("web", PREPARE);
-    host.exec("web", IGNORABLE);
-    assert_ne!(store.cli(&operator, ["gc", "run"]).json()["swept"], 0);
-    host.exec("web", WORK);
-    assert!(host.log().contains("capturing a turn again"));
-    let files = stdout_of(&host.exec("web", DESCRIBE));
-    host.kill_and_restore("web");
-    assert_eq!(stdout_of(&host.exec("web", DESCRIBE)), files);
 }

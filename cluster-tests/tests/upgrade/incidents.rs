@@ -3,7 +3,8 @@
 use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::release::Release;
 
-use super::{LAST, SIXTH, read_recorded_turn, run_line, upgrade_daemon};
+use super::listings::assert_kept;
+use super::{LAST, SEVENTH, SIXTH, read_recorded_turn, run_line, upgrade_daemon};
 use crate::incidents::{TRACE, list_incidents, list_told};
 use crate::masks::read_mask;
 
@@ -14,6 +15,12 @@ const EVENTS: &str = "events --kind incident.processes_lost";
 #[test]
 fn incidents_and_exit_codes_of_the_last_release_open_whole() {
     check_incidents(LAST);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn incidents_and_exit_codes_of_the_seventh_release_open_whole() {
+    check_incidents(SEVENTH);
 }
 
 #[test]
@@ -39,12 +46,11 @@ fn check_incidents(commit: &str) {
     run_line(&host, "stop job");
 
     upgrade_daemon(&mut host);
-    assert_eq!(run_line(&host, EVENTS)["events"], events);
-    assert_eq!(read_recorded_turn(&run_line(&host, KEYED)), told["turn"]);
+    assert_kept(&events, &run_line(&host, EVENTS)["events"]);
+    assert_kept(&told["turn"], &read_recorded_turn(&run_line(&host, KEYED)));
     assert_eq!(list_told(&host, "told"), [""; 0]);
     assert_eq!(list_told(&host, "untold"), [LOSS]);
     assert_eq!(list_told(&host, "untold"), [""; 0]);
     assert_eq!(host.cli(["wait", "job"]).code, 77);
-    host.use_release(None);
     assert_eq!(read_mask(&host, "untold"), ["processes_lost"]);
 }

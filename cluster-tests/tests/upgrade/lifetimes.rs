@@ -5,12 +5,18 @@ use tidepool_cluster_tests::output::EXIT_NOT_FOUND;
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{TestHost, wait_until};
 
-use super::{FIFTH, LAST, SIXTH, run_line, upgrade_daemon};
+use super::{FIFTH, LAST, SEVENTH, SIXTH, run_line, upgrade_daemon};
 use crate::logs::{SERVER, read_log, serve};
 
 #[test]
 fn lifetimes_labels_limits_and_logs_of_the_last_release_open_whole() {
     check_lifetimes_and_logs(LAST);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn lifetimes_labels_limits_and_logs_of_the_seventh_release_open_whole() {
+    check_lifetimes_and_logs(SEVENTH);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::output::stdout_of;
 use tidepool_cluster_tests::release::Release;
 
-use super::{FIFTH, FOURTH, LAST, SIXTH, run_line, upgrade_daemon};
+use super::{FIFTH, FOURTH, LAST, SEVENTH, SIXTH, run_line, upgrade_daemon};
 
 /// A file, and a setting that only the guest's kernel keeps.
 const CHANGE: &str = "echo kept >/root/note; echo 17 >/proc/sys/vm/swappiness";
@@ -15,6 +15,12 @@ const DESCRIBE: &str = "cat /root/note /proc/sys/vm/swappiness";
 #[ignore = "boots emulated guests: ops/test --long"]
 fn microvms_of_the_last_release_keep_their_files_memory_and_kernel() {
     check_microvms(LAST);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn microvms_of_the_seventh_release_keep_their_files_memory_and_kernel() {
+    check_microvms(SEVENTH);
 }
 
 #[test]

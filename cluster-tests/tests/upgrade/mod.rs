@@ -1,7 +1,7 @@
-//! The two promises of a release: its programs keep working, and its stored data opens whole.
+//! The two promises of a release: its stored data opens whole, and it works beside the next one.
 //!
-//! A released daemon writes a state, and the present one takes it over. The release's command line
-//! does the checks, unless they concern something new.
+//! A release only writes a state, and the present programs do all checks of that state. Only the
+//! programs of the last release also run beside present ones, and older programs are refused.
 
 mod agent;
 mod groups;
@@ -9,28 +9,37 @@ mod healing;
 mod incidents;
 mod library;
 mod lifetimes;
+mod listings;
 mod masks;
 mod microvm;
+mod mixed;
 mod model_servers;
 mod needs;
 mod old_init;
 pub(crate) mod operator;
 mod own_size;
+mod python;
 mod quotas;
 mod rolling;
 mod rows;
 mod spot;
 mod state;
-mod volumes;
+mod stopped_cluster;
+mod too_old;
+mod uses;
+
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
 
 use serde_json::Value;
 use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_cluster_tests::release::Release;
-use tidepool_cluster_tests::{StoreProcess, TestHost, issue_certificate, run_command};
+use tidepool_cluster_tests::{TestHost, wait_until};
 
 use self::operator::Operator;
 use self::state::WrittenState;
+use crate::masks::read_mask;
 
 /// The release without user namespaces and sealed records, with init protocol 1.
 const FIRST: &str = "1415aa3";
@@ -44,12 +53,15 @@ const FOURTH: &str = "48473922";
 const FIFTH: &str = "38eb4a7d";
 /// The release without masks, owners, rules for sleepers, and sums of quotas.
 const SIXTH: &str = "e81ee169";
+/// The release without last uses, lost time and own sizes.
+const SEVENTH: &str = "9e7b7274";
 /// The newest release. Only the long run builds the others.
-pub(crate) const LAST: &str = "9e7b7274";
+pub(crate) const LAST: &str = "d269220a";
 
+/// Restarts a host with the present daemon. Its command line is the present one from then on.
 fn upgrade_daemon(host: &mut TestHost) {
     host.stop();
-    host.daemon_release = None;
+    host.use_release(None);
     host.start();
 }
 
@@ -58,16 +70,35 @@ fn run_line(host: &TestHost, line: &str) -> Value {
     host.cli(line.split(' ')).json()
 }
 
-/// Runs the present command line.
-fn run_present<const N: usize>(host: &mut TestHost, args: [&str; N]) -> (Value, String) {
-    let release = host.client_release.take();
-    let output = host.cli(args);
-    host.client_release = release;
-    (output.json(), output.stderr)
+/// Sends a request without the typed client, which need not suit the daemon of an old release.
+/// Returns the whole response.
+fn send_post(host: &TestHost, path: &str, body: &Value) -> String {
+    let (body, mut response) = (body.to_string(), String::new());
+    let head = format!(
+        "content-type: application/json\r\ncontent-length: {}",
+        body.len()
+    );
+    let mut stream = UnixStream::connect(host.socket()).unwrap();
+    write!(stream, "POST /v1/{path} HTTP/1.0\r\n{head}\r\n\r\n{body}").unwrap();
+    stream.read_to_string(&mut response).unwrap();
+    response
 }
 
-/// Returns the turn of a replayed result as it was recorded. From 0.6 on, a command line also shows
-/// the incident of the replay itself.
+/// Like [`send_post`], for a request that must succeed.
+fn post(host: &TestHost, path: &str, body: &Value) {
+    let response = send_post(host, path, body);
+    let is_accepted = response
+        .split(' ')
+        .nth(1)
+        .is_some_and(|code| code.starts_with('2'));
+    // A long request ends with a line that has its result or its error.
+    assert!(
+        is_accepted && !response.contains(r#""error":{"#),
+        "{response}"
+    );
+}
+
+/// Returns the turn of a replayed result as it was recorded, without the incident of the replay.
 fn read_recorded_turn(replayed: &Value) -> Value {
     let mut turn = replayed["turn"].clone();
     if let Some(Value::Array(mut incidents)) = turn.as_object_mut().unwrap().remove("incidents") {
@@ -87,13 +118,12 @@ fn delete_old_inits(host: &mut TestHost) {
 }
 
 /// `hidden_images` is the number of init programs that the upgrade has to put into the store.
-fn check_state_and_clients(commit: &str, hidden_images: usize) {
-    let release = Release::find(commit);
-    let mut host = TestHost::of_release(&release);
-    let written = WrittenState::write(&host, &release);
+fn check_state(commit: &str, hidden_images: usize) {
+    let mut host = TestHost::of_release(&Release::find(commit));
+    let written = WrittenState::write(&host, commit);
     upgrade_daemon(&mut host);
-    written.check(&host, &release);
-    state::check_python_client(&host, &release);
+    written.check(&host);
+    written.check_adoption(&host);
     for name in ["running", "paused", "stopped", "fork"] {
         host.cli(["sandbox", "rm", name]).json();
     }
@@ -107,7 +137,7 @@ fn check_state_and_clients(commit: &str, hidden_images: usize) {
     }
 
     // New checkpoints carry it, also those of an adopted sandbox.
-    let removed = Operator::connect(&host, &release).remove_hidden_images();
+    let removed = Operator::connect(&host).remove_hidden_images();
     assert_eq!(removed, hidden_images);
     for (name, next) in [("running", 3), ("stopped", 4)] {
         delete_old_inits(&mut host);
@@ -118,38 +148,44 @@ fn check_state_and_clients(commit: &str, hidden_images: usize) {
 }
 
 #[test]
-fn state_of_the_last_release_opens_whole_and_its_clients_work() {
-    check_state_and_clients(LAST, 0);
+fn state_of_the_last_release_opens_whole() {
+    check_state(LAST, 0);
 }
 
 #[test]
 #[ignore = "builds another release: ops/test --long"]
-fn state_of_the_sixth_release_opens_whole_and_its_clients_work() {
-    check_state_and_clients(SIXTH, 0);
+fn state_of_the_seventh_release_opens_whole() {
+    check_state(SEVENTH, 0);
 }
 
 #[test]
 #[ignore = "builds another release: ops/test --long"]
-fn state_of_the_fifth_release_opens_whole_and_its_clients_work() {
-    check_state_and_clients(FIFTH, 0);
+fn state_of_the_sixth_release_opens_whole() {
+    check_state(SIXTH, 0);
 }
 
 #[test]
 #[ignore = "builds another release: ops/test --long"]
-fn state_of_the_fourth_release_opens_whole_and_its_clients_work() {
-    check_state_and_clients(FOURTH, 0);
+fn state_of_the_fifth_release_opens_whole() {
+    check_state(FIFTH, 0);
 }
 
 #[test]
 #[ignore = "builds another release: ops/test --long"]
-fn state_of_the_third_release_opens_whole_and_its_clients_work() {
-    check_state_and_clients(THIRD, 0);
+fn state_of_the_fourth_release_opens_whole() {
+    check_state(FOURTH, 0);
 }
 
 #[test]
 #[ignore = "builds another release: ops/test --long"]
-fn state_of_the_second_release_opens_whole_and_its_clients_work() {
-    check_state_and_clients(SECOND, 1);
+fn state_of_the_third_release_opens_whole() {
+    check_state(THIRD, 0);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn state_of_the_second_release_opens_whole() {
+    check_state(SECOND, 1);
 }
 
 #[test]
@@ -178,6 +214,12 @@ fn git_loses_the_setting_of_a_release_and_keeps_that_of_a_user() {
 
 #[test]
 #[ignore = "builds another release: ops/test --long"]
+fn guard_of_the_seventh_release_is_replaced() {
+    crate::failover::leases::check_replacements_of_the_guard(SEVENTH);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
 fn guard_of_the_sixth_release_is_replaced() {
     crate::failover::leases::check_replacements_of_the_guard(SIXTH);
 }
@@ -194,78 +236,42 @@ fn guard_of_the_third_release_is_replaced() {
     crate::failover::leases::check_replacements_of_the_guard(THIRD);
 }
 
-/// During a rolling upgrade, a sandbox can fail over to a host that still waits for its turn.
-#[test]
-fn host_of_the_last_release_restores_a_new_checkpoint_in_its_own_cgroup() {
-    check_restore_of_a_new_checkpoint(LAST);
-}
-
 #[test]
 #[ignore = "builds another release: ops/test --long"]
-fn host_of_the_sixth_release_restores_a_new_checkpoint_in_its_own_cgroup() {
-    check_restore_of_a_new_checkpoint(SIXTH);
-}
-
-#[test]
-#[ignore = "builds another release: ops/test --long"]
-fn host_of_the_fifth_release_restores_a_new_checkpoint_in_its_own_cgroup() {
-    check_restore_of_a_new_checkpoint(FIFTH);
-}
-
-fn check_restore_of_a_new_checkpoint(commit: &str) {
-    let dir = tempfile::tempdir_in("/var/tmp").unwrap();
-    let (data, identity) = (dir.path().join("data"), dir.path().join("identity"));
-    let store = StoreProcess::start(&data, "127.0.0.1:0");
-    issue_certificate(&data, "host", &identity);
-    let options = [
-        "--store",
-        &store.addr,
-        "--store-identity",
-        identity.to_str().unwrap(),
-    ];
-    let mut new = TestHost::with_options(options.map(Into::into));
-    let mut old = new.start_second();
-    old.stop();
-    old.daemon_release = Some(Release::find(commit));
-    old.start();
-    let id = id_of(&old.create("a"));
-    start_counter(&old, "a");
-    old.cli(["sandbox", "rm", "a"]).json();
-    new.stop();
-    let [from, to] = [&old, &new].map(|host| host.state().join("runtime"));
-    run_command("cp", &["-aT".as_ref(), from.as_os_str(), to.as_os_str()]);
-    new.start();
-    new.cli(["restore", "a"]).json();
-    assert_eq!(ask_counter(&new, "a"), Some(2));
-    new.cli(["sandbox", "rm", "a"]).json();
-    old.cli(["restore", "a"]).json();
-    assert_eq!(old.processes(&id).len(), 2);
-    assert_eq!(ask_counter(&old, "a"), Some(3));
-}
-
-#[test]
-#[ignore = "builds another release: ops/test --long"]
-fn state_of_the_first_release_opens_and_its_clients_work() {
-    let release = Release::find(FIRST);
-    let mut host = TestHost::of_release(&release);
-    let written = WrittenState::write(&host, &release);
+fn state_of_the_first_release_opens() {
+    let mut host = TestHost::of_release(&Release::find(FIRST));
+    let written = WrittenState::write(&host, FIRST);
     upgrade_daemon(&mut host);
-    written.check(&host, &release);
-    assert_eq!(Operator::connect(&host, &release).count_unsealed(), 0);
+    written.check(&host);
+    assert_eq!(Operator::connect(&host).count_unsealed(), 0);
 
     // Its processes cannot move into a user namespace. Their files can, and the user is told.
-    let shown = host.cli(["sandbox", "show", "running"]).json();
-    let uncovered = shown["not_covered"].to_string();
-    assert!(uncovered.contains("user namespaces"), "{shown}");
-    host.exec("running", "echo later >> /root/note");
-    let (forked, _) = run_present(&mut host, ["fork", "stopped", "new"]);
+    for name in ["running", "paused"] {
+        wait_until("it is back in the state that it is named after", || {
+            run_line(&host, &format!("sandbox show {name}"))["state"] == name
+        });
+    }
+    assert!(host.log().contains("cannot adopt a sandbox of release 0.1"));
+    run_line(&host, "sandbox resume paused");
+    let forked = run_line(&host, "fork stopped new");
     assert!(forked["processes_lost"].is_string(), "{forked}");
     assert_eq!(stdout_of(&host.exec("new", "cat /root/note")), "stopped\n");
-    for (name, note) in [("stopped", "stopped\n"), ("running", "running\nlater\n")] {
-        let (restored, said) = run_present(&mut host, ["restore", "--force", name]);
-        assert!(restored["processes_lost"].is_string(), "{restored}");
-        assert!(said.contains("but not its processes"), "{said}");
-        assert_eq!(stdout_of(&host.exec(name, "cat /root/note")), note);
+    let restored = host.cli(["restore", "stopped"]);
+    assert!(
+        restored.json()["processes_lost"].is_string(),
+        "{restored:?}"
+    );
+    assert!(
+        restored.stderr.contains("but not its processes"),
+        "{restored:?}"
+    );
+    for name in ["running", "paused", "stopped"] {
+        assert!(
+            read_mask(&host, name).contains(&"processes_lost".into()),
+            "{name}"
+        );
+        let note = stdout_of(&host.exec(name, "cat /root/note"));
+        assert_eq!(note, format!("{name}\n"));
         assert_eq!(ask_counter(&host, name), None);
     }
 
@@ -281,22 +287,21 @@ fn state_of_the_first_release_opens_and_its_clients_work() {
 
 #[test]
 fn unsealed_records_are_refused_after_the_upgrade() {
-    let release = Release::find(LAST);
-    let mut host = TestHost::of_release(&release);
+    let mut host = TestHost::of_release(&Release::find(LAST));
     let created = host.create("honest");
     upgrade_daemon(&mut host);
-    Operator::connect(&host, &release).forge_sandbox(&host, "forged");
+    Operator::connect(&host).forge_sandbox(&host, "forged");
     host.stop();
     host.start();
     let refused = host.cli(["restore", "forged"]);
     assert!(refused.stderr.contains("no sandbox"), "{refused:?}");
     let status = host.cli(["status"]).json();
-    let warnings = status["warnings"].to_string();
-    assert!(warnings.contains("sandbox forged"), "{status}");
+    let conditions = status["conditions"].to_string();
+    assert!(conditions.contains("sandbox forged"), "{status}");
 
     // The forged turn would lead the next restore back to an earlier state.
     host.exec("honest", "echo new > /root/note");
-    Operator::connect(&host, &release).forge_turn(&created);
+    Operator::connect(&host).forge_turn(&created);
     let refused = host.cli(["restore", "--force", "honest"]);
     assert!(refused.stderr.contains("unsealed"), "{refused:?}");
     assert_eq!(host.processes(&id_of(&created)).len(), 1, "it runs on");

@@ -9,7 +9,7 @@ use tidepool_cluster_tests::network::{TestNetwork, ip};
 use tidepool_cluster_tests::release::Release;
 
 use super::agent::{check_journal_over_upgrade, start_model};
-use super::{LAST, run_line};
+use super::{LAST, SEVENTH, run_line};
 
 const HOST: u64 = 1;
 const SERVER: u64 = 2;
@@ -27,12 +27,22 @@ fn start_agent(host: &TestHost, server: &str) -> Child {
 
 #[test]
 fn model_servers_of_the_last_release_keep_their_steps_and_their_team() {
+    check_model_servers(LAST);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn model_servers_of_the_seventh_release_keep_their_steps_and_their_team() {
+    check_model_servers(SEVENTH);
+}
+
+fn check_model_servers(commit: &str) {
     let network = TestNetwork::new([HOST, SERVER]);
     let model = start_model();
     model.listen_at(&network.open(SERVER).unwrap(), (ip(SERVER), PORT).into());
     let server = format!("{}:{PORT}", ip(SERVER));
     let mut host = TestHost::in_network(network.open(HOST).unwrap(), Vec::new());
-    host.use_release(Some(&Release::find(LAST)));
+    host.use_release(Some(&Release::find(commit)));
     host.start();
     host.import_small();
     let team = format!("team create lab --image small --model-at {server}");

@@ -1,18 +1,15 @@
 //! No host runs a sandbox whose needs it does not meet, or erases what a later release wrote.
 
-use std::io::{Read, Write};
-use std::os::unix::net::UnixStream;
-
 use serde_json::{Value, json};
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_cluster_tests::release::Release;
-use tidepool_cluster_tests::{Fleet, TestHost, wait_until};
+use tidepool_cluster_tests::{Fleet, TestHost};
+use tidepool_proto::DomainKey;
 use tidepool_proto::sealed::SealedRecord;
-use tidepool_proto::{DomainKey, ErrorKind};
 
 use super::operator::Operator;
-use super::{LAST, THIRD, run_line, upgrade_daemon};
+use super::{LAST, run_line, send_post, upgrade_daemon};
 
 const CREATE: &str = "sandbox create picky small --need datasets";
 
@@ -26,7 +23,7 @@ fn assert_refused(host: &TestHost, line: &str, reason: &str) {
 fn edit_record(host: &TestHost, name: &str, edit: impl FnOnce(&mut Value)) -> Value {
     let key = std::fs::read(host.state().join("domain.key")).unwrap();
     let key = DomainKey::new(key.try_into().unwrap());
-    Operator::connect(host, &Release::find(LAST)).use_store(async |client| {
+    Operator::connect(host).use_store(async |client| {
         let stored = client.sandbox_by_name(name).await.unwrap().unwrap();
         let sealed = SealedRecord::decode(&stored.meta).unwrap();
         let mut record = serde_json::from_slice(&sealed.open(&key).unwrap()).unwrap();
@@ -38,68 +35,30 @@ fn edit_record(host: &TestHost, name: &str, edit: impl FnOnce(&mut Value)) -> Va
     })
 }
 
-/// Starts a host that has the feature, and one that registered while the store was the release's.
-fn start_upgraded_fleet() -> Fleet {
-    let release = Release::find(THIRD);
-    let mut fleet = Fleet::of_release(1, &release);
-    fleet.add_host_without_store();
-    let early = "sandbox create early small --need tidepool.needs";
-    assert_refused(fleet.host(1), early, "upgrade all nodes");
-    fleet.host_mut(0).add_option("--feature", "datasets");
-    fleet.host_mut(0).client_release = None;
-    upgrade_daemon(fleet.host_mut(0));
-    wait_until("the store has the features of both hosts", || {
-        let hosts = fleet.host(0).api().ask(calls::list_hosts());
-        hosts.is_ok_and(|hosts| hosts.iter().all(|host| !host.features.is_empty()))
-    });
-    fleet
-}
-
 #[test]
-#[ignore = "builds another release: ops/test --long"]
-fn released_host_refuses_a_sandbox_with_needs_and_serves_the_others() {
-    let mut fleet = start_upgraded_fleet();
-    assert_eq!(
-        run_line(fleet.host(0), CREATE)["needs"],
-        json!(["datasets"])
-    );
-    fleet.host(1).exec("picky", "echo kept > /root/note");
-    fleet.kill_machine(1);
-    fleet.host_mut(1).daemon_release = Some(Release::find(THIRD));
-    fleet.host_mut(1).start();
+#[ignore = "starts two releases, and backs up an image: ops/test --long"]
+fn host_of_the_last_release_serves_a_sandbox_with_needs_and_never_runs_it() {
+    let mut fleet = Fleet::of_release(2, &Release::find(LAST));
+    fleet.host_mut(0).add_option("--feature", "datasets");
+    upgrade_daemon(fleet.host_mut(0));
     let (new, old) = (fleet.host(0), fleet.host(1));
-    assert_refused(old, "sandbox create other small --need datasets", "0.4");
-    assert_refused(new, "sandbox move picky host-1", "host-1 lacks");
-    let forks = run_line(new, "fork picky twin --count 2");
+    assert_eq!(run_line(new, CREATE)["needs"], json!(["datasets"]));
+    old.exec("picky", "echo kept > /root/note");
+    let forks = run_line(old, "fork picky twin --count 2");
     for fork in [0, 1].map(|i| &forks["made"][i]["sandbox"]) {
         assert_eq!(fork["host"], "host-0", "{forks}");
         assert_eq!(fork["needs"], json!(["datasets"]));
     }
 
-    let location = format!(
-        "--location {}",
-        new.state().with_file_name("backups").display()
-    );
+    let location = new.state().with_file_name("backups");
+    let location = format!("--location {}", location.display());
     run_line(new, &format!("backup create {location}"));
     run_line(new, "sandbox rm --forget picky twin-1 twin-2");
     run_line(new, &format!("backup restore {location}"));
     for name in ["picky", "twin-1", "twin-2"] {
         assert_eq!(stdout_of(&new.exec(name, "cat /root/note")), "kept\n");
         assert_refused(new, &format!("sandbox move {name} host-1"), "datasets");
-        run_line(new, &format!("sandbox rm {name}"));
     }
-
-    for line in [
-        "restore picky",
-        "restore picky --files-only",
-        "fork picky other",
-    ] {
-        assert_refused(old, line, "no sandbox");
-    }
-    let unknown = old.api().expect_failure(calls::read_annotation("picky"));
-    assert_eq!(unknown.kind(), ErrorKind::NotFound, "{unknown}");
-    old.create("plain");
-    assert_eq!(run_line(old, "sandbox list").as_array().unwrap().len(), 1);
 }
 
 fn check_unknown_fields_survive(host: &mut TestHost) {
@@ -128,18 +87,12 @@ fn check_unknown_fields_survive(host: &mut TestHost) {
 }
 
 fn check_unknown_setting_is_refused(host: &TestHost) {
-    let body = json!({"name": "other", "image": "small", "later": []}).to_string();
-    let mut stream = UnixStream::connect(host.socket()).unwrap();
-    let head = "POST /v1/strict/sandboxes HTTP/1.0\r\ncontent-type: application/json";
-    write!(
-        stream,
-        "{head}\r\ncontent-length: {}\r\n\r\n{body}",
-        body.len()
-    )
-    .unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    assert!(response.contains("does not know the setting"), "{response}");
+    let body = json!({"name": "other", "image": "small", "later": []});
+    let response = send_post(host, "sandboxes", &body);
+    assert!(
+        response.contains(r#"does not know the field \"later\""#),
+        "{response}"
+    );
 }
 
 #[test]

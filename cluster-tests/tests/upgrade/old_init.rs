@@ -18,7 +18,6 @@ fn sandbox_with_the_init_of_0_4_has_copies_logs_and_new_limits() {
     host.exec("a", &format!("echo first; {SERVER}"));
     run_line(&host, "sandbox rm a");
     upgrade_daemon(&mut host);
-    host.client_release = None;
     run_line(&host, "restore a");
     assert_eq!(stdout_of(&host.exec("a", "echo $PPID")), "1\n");
     run_line(&host, "sandbox resize a --disk 48M --memory 64M");

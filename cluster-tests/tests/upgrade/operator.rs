@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
+use tidepool_cluster_tests::host::prepare_program;
 use tidepool_cluster_tests::output::id_of;
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{CommandOutput, TestHost, issue_certificate};
@@ -11,22 +12,24 @@ use tidepool_proto::{GcRound, SandboxId};
 use tidepool_store_client::{Client, ClientConfig, ClientIdentity, Commit};
 use tidepool_store_testing::turns::sample_record;
 
-pub(crate) struct Operator<'a> {
-    release: &'a Release,
+pub(crate) struct Operator {
+    /// The release of the host's command line.
+    release: Option<Release>,
     addr: SocketAddr,
     data: PathBuf,
     /// Holds the certificates, which are issued once for a host.
     dir: PathBuf,
 }
 
-impl<'a> Operator<'a> {
-    pub(crate) fn connect(host: &TestHost, release: &'a Release) -> Self {
+impl Operator {
+    pub(crate) fn connect(host: &TestHost) -> Self {
+        let release = host.client_release.clone();
         let (data, dir) = (
             host.state().join("store"),
             host.state().join("certificates"),
         );
         if !dir.exists() {
-            let mut issue = release.command("tidepool-store");
+            let mut issue = prepare_program(release.as_ref(), "tidepool-store");
             issue.args(["issue-client", "--role=operator", "--data"]);
             issue.arg(&data).arg("--out").arg(dir.join("operator"));
             let issued = CommandOutput::from(issue.output().unwrap());
@@ -40,9 +43,9 @@ impl<'a> Operator<'a> {
         }
     }
 
-    /// Runs the release's `tidepool LINE`, split at spaces.
+    /// Runs `tidepool LINE`, split at spaces.
     pub(crate) fn run(&self, line: &str) -> Value {
-        let mut command = self.release.command("tidepool");
+        let mut command = prepare_program(self.release.as_ref(), "tidepool");
         command.args(line.split(' ')).arg("--json");
         command.args(["--store", &self.addr.to_string(), "--identity"]);
         CommandOutput::from(command.arg(self.dir.join("operator")).output().unwrap()).json()

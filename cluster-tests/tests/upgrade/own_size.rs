@@ -1,31 +1,31 @@
-//! A host of an earlier release never meets a sandbox with `--own-size`.
+//! The sandboxes and teams of a release whose programs count their own size.
 
-use tidepool_cluster_tests::Fleet;
+use tidepool_cluster_tests::TestHost;
+use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::output::stdout_of;
 use tidepool_cluster_tests::release::Release;
 
-use super::{LAST, upgrade_daemon};
+use super::{LAST, run_line, upgrade_daemon};
 
 #[test]
-fn sandbox_with_own_size_stays_off_the_hosts_of_the_last_release() {
-    let mut fleet = Fleet::of_release(2, &Release::find(LAST));
-    upgrade_daemon(fleet.host_mut(0));
-    fleet.host_mut(0).use_release(None);
-    let ask = |line: &str| fleet.host(0).cli(line.split(' '));
-    let assert_refused = |line: &str, reason: &str| {
-        let output = ask(line);
-        let said = format!("{}{}", output.stdout, output.stderr);
-        assert!(output.code != 0 && said.contains(reason), "{output:?}");
-    };
-    let create = "sandbox create a small --own-size --cpus 3";
-    assert_refused(&format!("{create} --host host-1"), "own_size");
-    assert_eq!(ask(create).json()["host"], "host-0");
-    for line in [
-        "sandbox move a host-1",
-        "fork a b --host host-1",
-        "team create lab --own-size",
-    ] {
-        assert_refused(line, "tidepool.own-size");
+fn sandboxes_and_teams_of_the_last_release_keep_their_own_size() {
+    let mut host = TestHost::of_release(&Release::find(LAST));
+    run_line(&host, "team create lab --image small --own-size");
+    run_line(&host, "sandbox create running small --own-size --cpus 3");
+    start_counter(&host, "running");
+    run_line(&host, "fork running stopped");
+    run_line(&host, "sandbox rm stopped");
+
+    upgrade_daemon(&mut host);
+    let count_cpus = |name| stdout_of(&host.exec(name, "nproc"));
+    run_line(&host, "restore stopped");
+    for name in ["running", "stopped"] {
+        assert_eq!(count_cpus(name), "3\n", "{name}");
+        run_line(&host, &format!("sandbox resize {name} --cpus 5"));
+        run_line(&host, &format!("restore --force {name}"));
+        assert_eq!(count_cpus(name), "5\n", "{name}");
+        assert_eq!(ask_counter(&host, name), Some(2), "{name}");
     }
-    assert_eq!(stdout_of(&fleet.host(1).exec("a", "nproc")), "3\n");
+    run_line(&host, "sandbox create new small --team lab --cpus 3");
+    assert_eq!(count_cpus("lab~new"), "3\n");
 }

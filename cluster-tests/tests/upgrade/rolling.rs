@@ -1,16 +1,17 @@
-//! Three hosts are upgraded one after the other, while clients of the release work on.
+//! Three hosts are upgraded one after the other, while clients of both releases work on.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::ScopedJoinHandle;
 use std::time::Duration;
 
-use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::counter::{ASK, start_counter};
+use tidepool_cluster_tests::host::prepare_program;
 use tidepool_cluster_tests::output::stdout_of;
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{CommandOutput, Fleet, is_long_run, wait_until};
 
-use super::{FIFTH, LAST, SECOND, SIXTH, upgrade_daemon};
+use super::mixed::{KeyedCreation, check_clients};
+use super::{LAST, upgrade_daemon};
 
 const HOSTS: usize = 3;
 /// In the short form, clients leave the CPU to other tests for this time after each turn.
@@ -24,10 +25,10 @@ struct Load {
 }
 
 impl Load {
-    fn run_client(&self, i: usize, release: &Release, sockets: &str) {
+    fn run_client(&self, i: usize, release: Option<&Release>, sockets: &str) {
         let script = format!("echo $({ASK}) | tee -a /root/log");
         while !self.has_ended.load(Ordering::Relaxed) {
-            let mut command = release.command("tidepool");
+            let mut command = prepare_program(release, "tidepool");
             command.env("TIDEPOOL_HOSTS", sockets);
             command.args([
                 "--json",
@@ -78,40 +79,34 @@ fn replace_machine(fleet: &mut Fleet, i: usize, wait_for_turns: impl Fn()) {
 
 #[test]
 fn cluster_is_upgraded_host_by_host_and_no_turn_is_lost_or_doubled() {
-    check_rolling_upgrade(LAST);
-}
-
-#[test]
-#[ignore = "builds another release: ops/test --long"]
-fn cluster_of_the_sixth_release_is_upgraded_and_no_turn_is_lost_or_doubled() {
-    check_rolling_upgrade(SIXTH);
-}
-
-#[test]
-#[ignore = "builds another release: ops/test --long"]
-fn cluster_of_the_fifth_release_is_upgraded_and_no_turn_is_lost_or_doubled() {
-    check_rolling_upgrade(FIFTH);
-}
-
-fn check_rolling_upgrade(commit: &str) {
-    let release = Release::find(commit);
+    let release = Release::find(LAST);
     let mut fleet = Fleet::of_release(HOSTS, &release);
     for i in 0..HOSTS {
         fleet.host(i).create(&format!("s{i}"));
         start_counter(fleet.host(i), &format!("s{i}"));
     }
+    let keyed = KeyedCreation::send(&fleet, 0);
     let sockets = (0..HOSTS).map(|i| fleet.host(i).socket().display().to_string());
     let (sockets, load) = (Vec::from_iter(sockets).join(","), Load::default());
     std::thread::scope(|scope| {
         let _guard = LoadGuard(&load);
         let (load, release, sockets) = (&load, &release, &sockets);
-        let start_client = |i| scope.spawn(move || load.run_client(i, release, sockets));
+        let start_client = |i: usize| {
+            let client = (i != 1).then_some(release);
+            scope.spawn(move || load.run_client(i, client, sockets))
+        };
         let clients: Vec<_> = (0..HOSTS).map(start_client).collect();
         for i in 0..HOSTS {
             load.wait_for_turns(&clients);
             upgrade_daemon(fleet.host_mut(i));
             fleet.wait_for_replicas(HOSTS as u64);
             load.wait_for_turns(&clients);
+            if i == 0 {
+                fleet.host(0).wait_for_condition("mixed_versions");
+                keyed.check_retries(&fleet, release);
+                KeyedCreation::send(&fleet, 1).check_retries(&fleet, release);
+                check_clients(&fleet, release);
+            }
             // From the first new host to old ones, and then from the last old host to new ones.
             if let Some(lost) = [0, 2].get(i) {
                 let name = format!("host-{lost}");
@@ -126,37 +121,10 @@ fn check_rolling_upgrade(commit: &str) {
             }
         }
     });
+    fleet.host(0).wait_for_end_of_condition("mixed_versions");
     for (i, turns) in load.turns.iter().enumerate() {
         let numbers = (2..turns.load(Ordering::Relaxed) + 2).map(|n| format!("{n}\n"));
         let log = fleet.host(0).exec(&format!("s{i}"), "cat /root/log");
         assert_eq!(stdout_of(&log), numbers.collect::<String>(), "s{i}");
     }
-}
-
-#[test]
-#[ignore = "restarts three hosts: ops/test --long"]
-fn mixed_releases_are_a_condition_and_events_wait_for_the_last_old_node() {
-    let mut fleet = Fleet::of_release(HOSTS, &Release::find(SECOND));
-    let is_mixed = |fleet: &Fleet| {
-        let health = fleet.host(0).api().ask(calls::read_health()).unwrap();
-        health.conditions.iter().any(|c| c.kind == "mixed_versions")
-    };
-    upgrade_daemon(fleet.host_mut(0));
-    fleet.wait_for_replicas(HOSTS as u64);
-    wait_until("the old nodes are a condition", || is_mixed(&fleet));
-    fleet.host(0).create("early");
-    let is_logged = |fleet: &Fleet| {
-        let events = fleet
-            .host(0)
-            .api()
-            .ask(calls::list_events(&Default::default()));
-        events.is_ok_and(|page| page.events.iter().any(|e| e.kind == "sandbox.created"))
-    };
-    for i in 1..HOSTS {
-        assert!(!is_logged(&fleet));
-        upgrade_daemon(fleet.host_mut(i));
-        fleet.wait_for_replicas(HOSTS as u64);
-    }
-    wait_until("the event is in the log", || is_logged(&fleet));
-    wait_until("the condition ends", || !is_mixed(&fleet));
 }

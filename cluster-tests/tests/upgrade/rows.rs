@@ -2,17 +2,16 @@
 
 use std::net::TcpListener;
 
-use serde_json::Value;
-use tidepool_cluster_tests::api::calls;
+use serde_json::{Value, json};
 use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::network::{TestNetwork, ip, run_in};
 use tidepool_cluster_tests::output::stdout_of;
 use tidepool_cluster_tests::registry::Registry;
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{CommandOutput, TestHost};
-use tidepool_proto::api::egress::SetSecret;
 
-use super::{FIFTH, FOURTH, LAST, SIXTH, run_line, upgrade_daemon};
+use super::listings::Listings;
+use super::{FIFTH, FOURTH, LAST, SEVENTH, SIXTH, post, run_line, upgrade_daemon};
 
 const HOST: u64 = 1;
 const SERVER: u64 = 2;
@@ -67,12 +66,8 @@ fn pay(host: &TestHost, path: &str) -> String {
 
 /// Leaves a sandbox with a secret, whose one write lies after its checkpoint.
 fn write_ledger(host: &TestHost) {
-    let secret = SetSecret {
-        value: "a long value".into(),
-        hosts: vec!["pay.test".into()],
-        metadata: Default::default(),
-    };
-    host.api().ask(calls::set_secret("KEY", &secret)).unwrap();
+    let secret = json!({"value": "a long value", "hosts": ["pay.test"]});
+    post(host, "secrets/KEY", &secret);
     let options = "--writes once --private-networks --secret KEY";
     run_line(host, &format!("sandbox create payer small {options}"));
     assert!(pay(host, "/v2/").starts_with("HTTP/1.1 200"));
@@ -82,6 +77,12 @@ fn write_ledger(host: &TestHost) {
 #[test]
 fn rows_and_sleepers_of_the_last_release_open_whole() {
     check_rows_and_sleepers(LAST, &["/v2/?time=2"]);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn rows_and_sleepers_of_the_seventh_release_open_whole() {
+    check_rows_and_sleepers(SEVENTH, &["/v2/?time=2"]);
 }
 
 #[test]
@@ -117,10 +118,10 @@ fn check_rows_and_sleepers(release: &str, held_paths: &[&str]) {
     host.import_small();
     let tokens = write_team(&host);
     write_ledger(&host);
-    let listed = LISTINGS.map(|line| run_line(&host, line));
+    let listed = Listings::record(&host, release, &LISTINGS);
 
     upgrade_daemon(&mut host);
-    assert_eq!(LISTINGS.map(|line| run_line(&host, line)), listed);
+    listed.check(&host);
     check_team(&host, &tokens);
     for path in held_paths {
         let response = pay(&host, path);

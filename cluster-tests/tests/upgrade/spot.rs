@@ -5,7 +5,7 @@ use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{Fleet, TestHost, wait_until};
 
-use super::{LAST, run_line, upgrade_daemon};
+use super::{LAST, SEVENTH, run_line, upgrade_daemon};
 
 fn configure_spot_host(host: &mut TestHost, invitation: &Value) {
     host.clear_options();
@@ -16,7 +16,17 @@ fn configure_spot_host(host: &mut TestHost, invitation: &Value) {
 
 #[test]
 fn spot_token_of_the_last_release_admits_a_host_unless_it_was_revoked() {
-    let mut fleet = Fleet::of_release(1, &Release::find(LAST));
+    check_spot_tokens(LAST);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn spot_token_of_the_seventh_release_admits_a_host_unless_it_was_revoked() {
+    check_spot_tokens(SEVENTH);
+}
+
+fn check_spot_tokens(commit: &str) {
+    let mut fleet = Fleet::of_release(1, &Release::find(commit));
     let [valid, revoked] = [(); 2].map(|()| run_line(fleet.host(0), "host invite --spot"));
     let serial = revoked["serial"].as_str().unwrap();
     run_line(fleet.host(0), &format!("certificate revoke {serial}"));

@@ -5,7 +5,9 @@ is a path such as `response.mounts[].source`, in which `<type=done>` picks a var
 a value of an enum. Names of schemas do not appear, so types may be renamed.
 """
 
+import re
 from collections.abc import Iterator
+from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
 Json = dict[str, Any]
@@ -126,7 +128,10 @@ def find_breaks(released_lines: list[str], document: Json) -> Iterator[str]:
         new = current.get(place)
         if new is None:
             # The parts of a missing place follow it, and need no line of their own.
-            if not (gone and place.startswith(gone) and not place[len(gone)].isalnum()):
+            route = " ".join(place.split(" ")[:2]) + " route"
+            if place != route and route in released and route not in current:
+                continue
+            if not (gone and place.startswith(gone) and place[len(gone)] in ".<[{="):
                 gone = place
                 yield f"{place} is gone"
         elif not (new.types <= old.types if is_output(place) else new.types >= old.types):
@@ -138,6 +143,27 @@ def find_breaks(released_lines: list[str], document: Json) -> Iterator[str]:
         is_new_duty = new.is_required and not was_required and new.parent in released
         if is_new_duty and not is_output(place):
             yield f"{place} is required now"
+
+
+def list_announced(changelog: str) -> set[str]:
+    """Returns the names in backticks that precede "Upgrade:" in the unreleased breaking changes."""
+    names: set[str] = set()
+    for release in re.split(r"^## ", changelog, flags=re.M)[1:]:
+        section = re.search(r"^### Breaking changes\n(.*?)(?=^#|\Z)", release, flags=re.M | re.S)
+        if section and "unreleased" in release.partition("\n")[0].lower():
+            for item in re.split(r"^- ", section[1], flags=re.M):
+                change, _, step = " ".join(item.split()).partition("Upgrade:")
+                names.update(re.findall(r"`([^`]+)`", change) if step else [])
+    return names
+
+
+def is_announced(fault: str, names: set[str]) -> bool:
+    """A route needs its path, which may have a `*`. Any other place needs its last name."""
+    method, path, place = fault.split(" ")[:3]
+    if place != "route":
+        return re.findall(r"[\w-]+", place)[-1] in names
+    patterns = [f"* {name}" if name.startswith("/") else name for name in names if "/" in name]
+    return any(fnmatchcase(f"{method} {path}", pattern) for pattern in patterns)
 
 
 def is_output(place: str) -> bool:

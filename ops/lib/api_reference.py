@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from api_compatibility import find_breaks, list_promises
+from api_compatibility import find_breaks, is_announced, list_announced, list_promises
 from api_markdown import render_reference
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -22,6 +22,9 @@ def parse_options() -> argparse.Namespace:
     source = parser.add_mutually_exclusive_group()
     source.add_argument("--daemon", type=Path, help="default: builds tidepool-host")
     source.add_argument("--document", type=Path, help="an OpenAPI document in place of a daemon")
+    parser.add_argument(
+        "--changelog", type=Path, default=ROOT / "CHANGELOG.md", help="it names the allowed breaks"
+    )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--check", action="store_true", help="write nothing; fail if a file is stale")
     mode.add_argument("--release", action="store_true", help="also promise today's whole API")
@@ -49,7 +52,13 @@ def main() -> None:
     text = read_document(options)
     document = json.loads(text)
     released = [line for line in RELEASED.read_text().splitlines() if not line.startswith("#")]
-    faults = [f"breaks the released API: {why}" for why in find_breaks(released, document)]
+    announced = list_announced(options.changelog.read_text())
+    faults = [
+        f"breaks the released API: {why}; undo that, or name it with its upgrade step in the "
+        "changelog, as docs/design/95-api-document.md describes"
+        for why in find_breaks(released, document)
+        if not is_announced(why, announced)
+    ]
     files = {
         ROOT / "docs/reference/openapi.json": text,
         ROOT / "docs/reference/api.md": render_reference(document),

@@ -80,3 +80,55 @@ fn each_kind_of_break_is_named_and_an_addition_is_only_stale() {
         assert!(broken.contains(expected), "{expected}: {broken}");
     }
 }
+
+#[test]
+fn break_is_allowed_only_with_its_upgrade_step_in_the_unreleased_changelog() {
+    let scratch = tempfile::tempdir().unwrap();
+    let mut document = read_committed();
+    let paths = document["paths"].as_object_mut().unwrap();
+    paths.remove("/v1/annotations").unwrap();
+    let fields = document["components"]["schemas"]["HostInfo"]["properties"].as_object_mut();
+    fields.unwrap().remove("kernel").unwrap();
+    std::fs::write(scratch.path().join("document"), document.to_string()).unwrap();
+    let find_refused = |changelog: String| {
+        std::fs::write(scratch.path().join("changelog"), changelog).unwrap();
+        let checked = Command::new(repository().join("ops/api-reference"))
+            .args([
+                "--check",
+                "--document",
+                "document",
+                "--changelog",
+                "changelog",
+            ])
+            .current_dir(scratch.path())
+            .output();
+        let errors = String::from_utf8(checked.unwrap().stderr).unwrap();
+        assert!(errors.contains("openapi.json is stale"), "{errors}");
+        ["/v1/annotations route is gone", "kernel is gone"].map(|text| errors.contains(text))
+    };
+    let route = "- `GET /v1/annotations` is gone.\n  Upgrade: read each annotation.\n";
+    let field = "- The field `kernel` is gone. Upgrade: ask the status.\n";
+    let unreleased = "# Changelog\n\n## 9.0.0, unreleased\n\n### Breaking changes\n";
+    for (items, refused) in [
+        (format!("{route}{field}"), [false, false]),
+        (
+            route.replace("GET /v1/annotations", "/v1/anno*"),
+            [false, true],
+        ),
+        (route.replace("GET", "POST"), [true, true]),
+        (route.replace("read each annotation.", ""), [true, true]),
+        (field.replace("Upgrade: ask", "Ask"), [true, true]),
+        ("- `a` is gone. Upgrade: use `kernel`.".into(), [true, true]),
+        (format!("{field}\n### Changed\n{route}"), [true, false]),
+        (
+            format!("\n## 8.0.0\n\n### Breaking changes\n{field}"),
+            [true, true],
+        ),
+    ] {
+        assert_eq!(
+            find_refused(format!("{unreleased}{items}")),
+            refused,
+            "{items}"
+        );
+    }
+}

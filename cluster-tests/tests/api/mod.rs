@@ -7,6 +7,7 @@ mod events;
 mod monitoring;
 mod operators;
 mod prometheus;
+mod unknown_names;
 mod webhooks;
 
 use std::ffi::OsString;

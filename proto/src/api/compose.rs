@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
+use utoipa::ToSchema;
 
 use super::BuildImage;
 use super::groups::Group;
@@ -35,16 +35,6 @@ pub struct ReadCompose {
     /// The text at each path, or null if no file is there. At most 256 paths, and 2 MiB with the
     /// variables.
     pub contents: BTreeMap<String, Option<String>>,
-}
-
-/// The parameters of a reading.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
-#[serde(default)]
-#[into_params(parameter_in = Query)]
-pub struct ComposeQuery {
-    /// The group may have the fields that release 0.6 has added. Clients of 0.5 refuse those, so
-    /// the default is to leave them out, with a warning.
-    pub newer_fields: bool,
 }
 
 /// The answer to a reading.

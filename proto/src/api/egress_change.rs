@@ -14,7 +14,7 @@ use super::egress::EgressPolicy;
 #[serde(default, deny_unknown_fields)]
 pub struct EgressChange {
     /// Fields of an `EgressPolicy`, which replace the present ones.
-    #[schema(value_type = Object)]
+    #[schema(value_type = EgressPolicy)]
     pub set: Map<String, Value>,
     /// Destinations to take out of `allow`, in any spelling.
     pub revoke: Vec<String>,

@@ -46,11 +46,11 @@ pub struct ExecRequest {
     /// Another command with the same key is a conflict.
     pub key: String,
     /// If a rollback has undone the command of this key, the request is a conflict with the reason
-    /// `rolled_back`. Default: the result is replayed and masked. Send it to the strict route.
+    /// `rolled_back`. Default: the result is replayed and masked.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub refuse_undone: bool,
     /// Follows the command of `key`, which may have begun or ended before a fork. The request has
-    /// no other field, starts nothing, and is no replay. Send it to the strict route.
+    /// no other field, starts nothing, and is no replay.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub follow: bool,
 }

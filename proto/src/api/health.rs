@@ -300,6 +300,6 @@ pub struct FleetHealth {
     pub is_draining: bool,
     /// The sandboxes of the domain whose newest checkpoint lacks chunks.
     pub broken_heads: Vec<SandboxId>,
-    /// Absent if the leader is of a release before 0.7, or lacks the reports of hosts.
+    /// Absent if the leader lacks the reports of hosts.
     pub capacity: Option<FleetCapacity>,
 }

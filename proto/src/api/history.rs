@@ -128,7 +128,7 @@ pub struct CheckpointDiff {
     pub truncated: bool,
     pub processes_differ: bool,
     /// The request named no `to`, and the running sandbox may have changes that no checkpoint
-    /// holds. Hosts before 0.6 leave it out.
+    /// holds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_newer_changes: Option<bool>,
 }
@@ -148,12 +148,16 @@ pub struct RestoreRequest {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub salvage: bool,
     /// First reads and checks all of the checkpoint's files and memory in the store, and fetches
-    /// all files before the start. The image is not read. Send it to the strict route.
+    /// all files before the start. The image is not read.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub verify: bool,
     /// If set, repeating the request restores nothing again. The restore becomes a turn.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
+}
+
+fn default_verified() -> bool {
+    true
 }
 
 /// The result of a restore.
@@ -162,11 +166,12 @@ pub struct RestoreInfo {
     pub sandbox: SandboxInfo,
     pub checkpoint: CheckpointId,
     pub turn: TurnNo,
-    /// Always true: each chunk of the files is checked against the checkpoint's tree before a
-    /// program reads it. That may be after this response: see `contents_verified`.
+    /// Deprecated, and always true. Use `contents_verified`.
+    #[serde(default = "default_verified")]
+    #[schema(deprecated, required = true)]
     pub verified: bool,
     /// All contents of the checkpoint's files were fetched and checked before this response. It is
-    /// always true with `verify`. Hosts before 0.5 leave it out.
+    /// always true with `verify`. Otherwise each chunk is checked before a program reads it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub contents_verified: Option<bool>,
     pub processes_restored: u32,
@@ -229,7 +234,7 @@ pub struct ForkRequest {
     /// Takes the checkpoint's files without its processes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub files_only: bool,
-    /// As in [`RestoreRequest`]. Send it to the strict route.
+    /// As in [`RestoreRequest`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub verify: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -237,16 +242,16 @@ pub struct ForkRequest {
     /// The fork's limit of CPU time in thousandths of a CPU. Default: that of its parent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_millis: Option<u32>,
-    /// Default: that of its parent. Another one needs `files_only`, and the strict route.
+    /// Default: that of its parent. Another one needs `files_only`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub isolation: Option<Isolation>,
-    /// The fork's rules. Default: those of its parent. Send them to the strict route.
+    /// The fork's rules. Default: those of its parent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub egress: Option<EgressPolicy>,
-    /// Replaces `writes` in the fork's rules. Send it to the strict route.
+    /// Replaces `writes` in the fork's rules.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub writes: Option<WriteMode>,
-    /// As in [`CreateSandbox`]. Send it to the strict route.
+    /// As in [`CreateSandbox`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     /// As in [`CreateSandbox`].
@@ -275,7 +280,7 @@ pub struct ForkMany {
     /// Takes the checkpoint's files without its processes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub files_only: bool,
-    /// As in [`RestoreRequest`]. Send it to the strict route.
+    /// As in [`RestoreRequest`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub verify: bool,
     #[serde(skip_serializing_if = "String::is_empty")]

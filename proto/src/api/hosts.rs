@@ -28,9 +28,11 @@ pub struct HostStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub microvms: Option<String>,
     pub kernel: String,
-    /// Features that do not work on this host, and dangers to its cluster, one sentence each.
+    /// Deprecated: the `conditions`, one sentence each.
+    #[serde(default)]
+    #[schema(deprecated, required = true)]
     pub warnings: Vec<String>,
-    /// The same with their kind and severity, the critical ones first.
+    /// Features that do not work on this host, and dangers to its cluster, the critical ones first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<Condition>,
     pub store: StoreStatus,
@@ -84,7 +86,7 @@ pub struct HostInfo {
     pub state: String,
     pub kernel: String,
     pub memory_bytes: u64,
-    /// Absent for a host that is lost, or of a release before 0.5.
+    /// Absent for a host that is lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<HostMemory>,
     /// The names that a sandbox may need.
@@ -203,7 +205,7 @@ pub struct StoreStatus {
     /// or if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<u64>,
-    /// Absent if the store's nodes are too old to report it.
+    /// Absent if the store has not reported it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upkeep: Option<super::store::UpkeepStatus>,
 }

@@ -143,6 +143,7 @@ pub struct ImageConfig {
 
 /// An image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(remote = "Self")]
 pub struct ImageInfo {
     pub name: String,
     pub tree: TreeId,
@@ -177,8 +178,9 @@ pub struct ImageInfo {
     /// Its `HEALTHCHECK`. Only a service of a group runs it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health_check: Option<HealthCheck>,
-    /// That field of its `HEALTHCHECK`. It stands apart, since release 0.5 would refuse it there.
+    /// Deprecated: a copy of that field of `health_check`, which release 0.8 reads only here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(deprecated)]
     pub start_interval_ms: Option<u64>,
     /// Its `STOPSIGNAL`, such as `SIGINT`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -198,6 +200,23 @@ pub struct ImageInfo {
     /// Warnings about parts of its source that were left out or changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+}
+
+impl Serialize for ImageInfo {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Self::serialize(self, serializer)
+    }
+}
+
+/// The records of releases 0.6 to 0.8 have `start_interval_ms` only beside the health check.
+impl<'de> Deserialize<'de> for ImageInfo {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut info = Self::deserialize(deserializer)?;
+        if let Some(check) = &mut info.health_check {
+            check.start_interval_ms = check.start_interval_ms.or(info.start_interval_ms);
+        }
+        Ok(info)
+    }
 }
 
 impl ImageInfo {
@@ -241,19 +260,16 @@ impl ImageInfo {
             shell: self.shell.clone(),
             on_build: self.on_build.clone(),
             labels: self.labels.clone(),
-            health_check: self.health_check.clone().map(|check| HealthCheck {
-                start_interval_ms: self.start_interval_ms,
-                ..check
-            }),
+            health_check: self.health_check.clone(),
             stop_signal: self.stop_signal.clone(),
             volumes: self.volumes.clone(),
         }
     }
 
-    pub fn with_config(self, mut config: ImageConfig) -> Self {
-        let check = config.health_check.as_mut();
+    pub fn with_config(self, config: ImageConfig) -> Self {
+        let check = config.health_check.as_ref();
         Self {
-            start_interval_ms: check.and_then(|check| check.start_interval_ms.take()),
+            start_interval_ms: check.and_then(|check| check.start_interval_ms),
             stop_signal: config.stop_signal,
             volumes: config.volumes,
             env: config.env,
@@ -278,5 +294,25 @@ impl ImageInfo {
             arguments
         };
         [self.entrypoint.as_slice(), arguments].concat()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn start_interval_beside_the_health_check_is_read_into_it_and_written_at_both_places() {
+        let stored = json!({"name": "app", "tree": "1".repeat(64), "domain": "default", "bytes": 0,
+            "files": 0, "sent_bytes": 0, "created_ms": 0, "health_check": {"argv": ["true"]},
+            "start_interval_ms": 700});
+        let image: ImageInfo = serde_json::from_value(stored).unwrap();
+        let new = ImageInfo::new("new".into(), image.tree, image.domain.clone());
+        for written in [json!(image), json!(new.with_config(image.config()))] {
+            assert_eq!(written["health_check"]["start_interval_ms"], 700);
+            assert_eq!(written["start_interval_ms"], 700);
+        }
     }
 }

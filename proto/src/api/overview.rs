@@ -88,8 +88,7 @@ pub struct RulePreview {
     pub affected: u64,
     /// The 20 of them that lose most.
     pub sandboxes: Vec<SandboxPreview>,
-    /// The sandboxes and images that the rules would let expire, by kind. A host before 0.8 may
-    /// leave this field out, although some would expire.
+    /// The sandboxes and images that the rules would let expire, by kind.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub expiring: Option<Vec<super::retention::ExpiryPreview>>,

@@ -70,7 +70,6 @@ pub struct Expiry {
     pub templates_ms: u64,
 }
 
-/// Hosts before 0.7 refuse a rule with a field that they do not know.
 fn is_never(ms: &u64) -> bool {
     *ms == 0
 }

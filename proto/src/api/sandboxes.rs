@@ -20,7 +20,7 @@ pub struct CreateSandbox {
     /// An unknown image is pulled if its name has a tag, a digest or a `/`.
     pub image: String,
     /// Makes a sandbox of several containers, and returns once its services are ready. `image` is
-    /// empty then. Send it to the strict route.
+    /// empty then.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<Group>,
     /// Starts the image's entrypoint and command, as the background command `entrypoint`.
@@ -30,8 +30,7 @@ pub struct CreateSandbox {
     /// description of the sandbox then tells of that command's end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub main_key: Option<String>,
-    /// Deletes the sandbox with its checkpoints when the command of `main_key` has ended. Send it
-    /// to the strict route.
+    /// Deletes the sandbox with its checkpoints when the command of `main_key` has ended.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub remove_after_main: bool,
     /// `KEY=VALUE`, for every exec.
@@ -48,7 +47,7 @@ pub struct CreateSandbox {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_millis: Option<u32>,
     /// The size of `/dev/shm`. Default: 512 MiB. In a group, this and the next three fields apply
-    /// to the default service. Send them to the strict route.
+    /// to the default service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shm_bytes: Option<u64>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -63,17 +62,15 @@ pub struct CreateSandbox {
     pub network: bool,
     /// With `network`: also to the private networks that the host reaches.
     pub private_networks: bool,
-    /// Gives the sandbox a network whose traffic these rules filter. Send them to
-    /// `/v1/strict/sandboxes`: at `/v1/sandboxes`, a host before 0.4 ignores them.
+    /// Gives the sandbox a network whose traffic these rules filter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub egress: Option<EgressPolicy>,
     /// Host directories to mount. No checkpoint covers them.
     pub mounts: Vec<MountSpec>,
-    /// With `image_mounts`, at most 16. Their files add to `disk_bytes`. Send them to the strict
-    /// route.
+    /// With `image_mounts`, at most 16. Their files add to `disk_bytes`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VolumeMount>,
-    /// Send them to the strict route.
+    /// Images whose files it mounts.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub image_mounts: Vec<ImageMount>,
     /// Lines of gitignore syntax, from the sandbox's root. Changes of matching paths alone need no
@@ -86,12 +83,9 @@ pub struct CreateSandbox {
     pub model_urls: BTreeMap<String, String>,
     /// Model servers, as `HOST[:PORT]` or `@models`. The sandbox can reach them, and each step that
     /// it sends there ends a turn. Default: with a network, those of its team or else of its host.
-    /// The only entry `none` turns that default off. Send them to the strict route.
+    /// The only entry `none` turns that default off.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub model_at: Vec<String>,
-    /// Makes [`Fallback::Older`] the default of `if_unrestorable`.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub accept_older: bool,
     /// Default: [`Fallback::Files`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub if_unrestorable: Option<Fallback>,
@@ -110,35 +104,32 @@ pub struct CreateSandbox {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub nested_namespaces: bool,
     /// Its programs count its own CPUs and memory, and not the host's. It needs `cpu_millis`, and
-    /// forks inherit it. Default: true if its team or its host says so. Send it to the strict route.
+    /// forks inherit it. Default: true if its team or its host says so.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub own_size: Option<bool>,
-    /// Default: the demand of its team, or else the choice of its host. Send it to the strict route.
+    /// Default: the demand of its team, or else the choice of its host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub isolation: Option<Isolation>,
-    /// Features that each of its hosts must have. Send them to `/v1/strict/sandboxes`: at
-    /// `/v1/sandboxes`, a host before 0.4 ignores them.
+    /// Features that each of its hosts must have.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<String>,
     /// It sleeps after so many idle seconds; 0 for never. Default: that of its host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sleep_after_s: Option<u32>,
     /// The host on which it starts, by its name or the start of its id. Default: a host with free
-    /// memory. Send it to the strict route.
+    /// memory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     /// If no host has free memory, waits for so many seconds, at most a day. Default: 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wait_s: Option<u32>,
-    /// It expires so many seconds after its last renewal. Default: never. Send it to the strict
-    /// route.
+    /// It expires so many seconds after its last renewal. Default: never.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_s: Option<u32>,
     /// Needs `ttl_s`. Default: [`OnExpiry::Sleep`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_expiry: Option<OnExpiry>,
-    /// At most 64, with 128 bytes in each key or value and 4 KiB in all. Forks inherit them. Send
-    /// them to the strict route.
+    /// At most 64, with 128 bytes in each key or value and 4 KiB in all. Forks inherit them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     /// The text of its [`Annotation`].
@@ -153,14 +144,6 @@ impl CreateSandbox {
     /// Returns whether it asks for a volume or a mounted image.
     pub fn has_volumes(&self) -> bool {
         !self.volumes.is_empty() || !self.image_mounts.is_empty()
-    }
-
-    /// Returns whether it has `shm_bytes`, `tmpfs`, `ulimits` or `extra_hosts`.
-    pub fn has_container_settings(&self) -> bool {
-        self.shm_bytes.is_some()
-            || !self.tmpfs.is_empty()
-            || !self.ulimits.is_empty()
-            || !self.extra_hosts.is_empty()
     }
 }
 
@@ -324,13 +307,12 @@ pub struct SandboxInfo {
     pub programs_at_risk: Option<String>,
     /// The incidents that mask its state. Checkpoints keep them, and forks inherit them. It is
     /// absent if it is unknown: if the host could not look for incidents in time, during a failover,
-    /// in a listing for a sandbox that is dead or has processes, and from hosts before 0.7.
+    /// and in a listing for a sandbox that is dead or has processes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<super::Incident>>)]
     pub mask: Option<super::Incidents>,
     /// The time for which hosts have kept it from its work, or its requests from their responses,
-    /// since its creation or its last rollback. It is absent if the sandbox does not run, and from
-    /// hosts before 0.8.
+    /// since its creation or its last rollback. It is absent if the sandbox does not run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_ms: Option<u64>,
     /// The name of the client that has taken it over last.
@@ -552,7 +534,7 @@ pub struct SandboxRange {
 #[into_params(parameter_in = Query)]
 pub struct SandboxFilter {
     /// Lists only the sandboxes that hosts run or that wait on a host, without pages. The cost does
-    /// not grow with the others. Hosts before 0.7 ignore this parameter.
+    /// not grow with the others.
     #[serde(default)]
     pub living: bool,
 }

@@ -190,8 +190,8 @@ pub struct UpkeepStatus {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct ExpiryPause {
-    /// `outage`, `clock_jump`, `rule_change`, `no_agreed_time` or `upgrade`. A change of the rules
-    /// holds back only the deletions that it has brought forward.
+    /// `outage`, `clock_jump`, `rule_change` or `no_agreed_time`. A change of the rules holds back
+    /// only the deletions that it has brought forward.
     pub cause: String,
     /// The time until the pause has ended for all rules. Absent if the pause lasts as long as its
     /// cause.

@@ -1,6 +1,5 @@
 //! Gives the result of `scheduler/compose` the types of the API. `api/compose.rs` calls it.
 
-use std::mem::take;
 use std::time::Duration;
 
 use base64::Engine;
@@ -13,7 +12,7 @@ use tidepool_proto::api::{BuildImage, BuildSecret};
 use crate::error::{Context, HostError, Result};
 use crate::operations::groups::plan::UNSET_PREFIX;
 
-pub(crate) fn read_project(request: ReadCompose, query: ComposeQuery) -> Result<ComposeReading> {
+pub(crate) fn read_project(request: ReadCompose) -> Result<ComposeReading> {
     let input = Input {
         files: request.files,
         directory: request.directory,
@@ -23,43 +22,15 @@ pub(crate) fn read_project(request: ReadCompose, query: ComposeQuery) -> Result<
         contents: request.contents,
     };
     match read::read_project(&input) {
-        Ok(project) => {
-            let mut project = Box::new(convert_project(project)?);
-            if !query.newer_fields {
-                drop_newer_fields(&mut project);
-            }
-            Ok(ComposeReading::Complete { project })
-        }
+        Ok(project) => Ok(ComposeReading::Complete {
+            project: Box::new(convert_project(project)?),
+        }),
         Err(ComposeError::NeedsFile(path)) => Ok(ComposeReading::NeedsFiles { paths: vec![path] }),
         Err(e @ ComposeError::Unsupported(_)) => {
             Err(HostError::invalid(format!("{:.300}: {e}", input.files[0])))
         }
         Err(ComposeError::Invalid(text)) => Err(HostError::invalid(text)),
     }
-}
-
-/// Leaves out the fields that the command line of release 0.5 refuses.
-fn drop_newer_fields(project: &mut ComposeProject) {
-    let mut keys =
-        Vec::from_iter(take(&mut project.group.quick_checks).then(|| "x-quick-checks".into()));
-    for service in &mut project.group.services {
-        service.env.retain(|own| !own.starts_with(UNSET_PREFIX));
-        let check = service.health_check.as_mut();
-        let interval = check.and_then(|check| check.start_interval_ms.take());
-        for (key, is_set) in [
-            ("healthcheck.start_interval", interval.is_some()),
-            ("ulimits", !take(&mut service.ulimits).is_empty()),
-        ] {
-            keys.extend(is_set.then(|| format!("services.{}.{key}", service.name)));
-        }
-        if !take(&mut service.image_volumes_from).is_empty() {
-            let why = "shares the VOLUME of an image only for a client of release 0.6";
-            (project.warnings).push(format!("services.{}.volumes_from {why}", service.name));
-        }
-    }
-    let describe = |key| format!("{key} has no effect: it needs a client of release 0.6");
-    project.warnings.extend(keys.iter().map(describe));
-    project.ignored.extend(keys);
 }
 
 fn convert_project(project: Project) -> Result<ComposeProject> {

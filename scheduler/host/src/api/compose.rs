@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::Query;
 use tidepool_basics::tasks;
-use tidepool_proto::api::compose::{ComposeQuery, ComposeReading, ReadCompose};
+use tidepool_proto::api::compose::{ComposeReading, ReadCompose};
 use tokio::sync::Semaphore;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -27,17 +26,14 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
 /// its own files or variables.
 #[utoipa::path(
     post, path = "/v1/compose/read", tag = "sandboxes",
-    params(ComposeQuery), request_body = ReadCompose,
+    request_body = ReadCompose,
     responses((status = 200, body = ComposeReading)),
 )]
-async fn read_compose(
-    Query(query): Query<ComposeQuery>,
-    Json(request): Json<ReadCompose>,
-) -> Result<Json<ComposeReading>> {
+async fn read_compose(Json(request): Json<ReadCompose>) -> Result<Json<ComposeReading>> {
     let slot = READING_SLOTS.acquire().await;
     let reading = tasks::spawn_blocking(move || {
         let _held = slot;
-        compose::read_project(request, query)
+        compose::read_project(request)
     });
     let panicked = |_| HostError::failed("the reader of Compose panicked; see the daemon's log");
     reading.await.map_err(panicked)?.map(Json)

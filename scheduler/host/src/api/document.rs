@@ -6,7 +6,6 @@ use utoipa::openapi::OpenApi;
 
 use super::access::name_access;
 use super::responses::{BYTES, LINES};
-use super::strict;
 
 const INTRODUCTION: &str = include_str!("introduction.md");
 
@@ -42,7 +41,6 @@ pub(super) fn complete_document(generated: &OpenApi) -> Value {
     });
     let tags = TAGS.map(|(name, text)| json!({"name": name, "description": text}));
     document["tags"] = json!(tags);
-    strict::add_operations(&mut document["paths"]);
     for (path, operations) in members(&mut document["paths"]) {
         for (method, operation) in members(operations) {
             operation["x-team-access"] = name_access(method, path).into();

@@ -6,14 +6,12 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
-use axum::routing::post;
 use tidepool_proto::api::*;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::actor::Actor;
 use super::responses::{LINES, stream_work};
-use super::strict::Checked;
 use crate::cluster::forks;
 use crate::host::Host;
 use crate::host::sandbox_ref::SandboxRef;
@@ -25,8 +23,6 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
     OpenApiRouter::new()
         .routes(routes!(fork_sandbox))
         .routes(routes!(fork_many))
-        .route("/v1/strict/sandboxes/{sandbox}/fork", post(fork_sandbox))
-        .route("/v1/strict/sandboxes/{sandbox}/forks", post(fork_many))
         .routes(routes!(keep_ready))
 }
 
@@ -46,7 +42,7 @@ async fn fork_sandbox(
     actor: Actor,
     name: SandboxRef,
     headers: HeaderMap,
-    Checked(request): Checked<ForkRequest>,
+    Json(request): Json<ForkRequest>,
 ) -> Response {
     stream_work(|report| async move {
         if actor.is_peer {
@@ -73,7 +69,7 @@ async fn fork_many(
     State(host): WithHost,
     actor: Actor,
     name: SandboxRef,
-    Checked(request): Checked<ForkMany>,
+    Json(request): Json<ForkMany>,
 ) -> Response {
     stream_work(|report| async move {
         let parent = host.sandboxes.find(&name)?;

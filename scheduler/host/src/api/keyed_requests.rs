@@ -61,7 +61,7 @@ pub(super) async fn answer_once(
 ) -> Result<Response> {
     // Without the header, the host to which this one forwards does not do the same again.
     let key = request.headers_mut().remove(KEY);
-    let path = request.uri().path().replacen("/strict/", "/", 1);
+    let path = request.uri().path().to_owned();
     let is_read = request.method() == Method::GET;
     let is_selection = is_read && path == "/v1/sandboxes";
     let Some(key) = key.filter(|_| is_selection || !is_read) else {

@@ -1,48 +1,27 @@
-//! The list of sandboxes by label, and the labels that an operator gives at a creation.
+//! The labels that select sandboxes in a list, and those that an operator gives at a creation.
 
-use std::sync::Arc;
-
-use axum::Json;
-use axum::extract::{Query, State};
-use tidepool_proto::api::SandboxInfo;
-use tidepool_proto::labels::{has_labels, parse_label};
+use tidepool_proto::api::{SandboxInfo, SandboxRange};
+use tidepool_proto::labels::parse_label;
 use tidepool_store_client::Client;
 use tidepool_store_client::operator::retention::label_new_sandbox;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::actor::Actor;
 use crate::error::{Context, HostError, Result};
-use crate::host::{Host, listing};
+use crate::host::Host;
 
-pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
-    OpenApiRouter::new().routes(routes!(list_labelled))
-}
-
-/// Lists the sandboxes that have all given labels, oldest first.
-///
-/// Hosts before 0.5 lack this route. At `/v1/sandboxes`, every host ignores a label.
-#[utoipa::path(
-    get, path = "/v1/strict/sandboxes", tag = "sandboxes",
-    params(("label" = Option<String>, Query, description = "`KEY=VALUE`. It may be repeated.")),
-    responses((status = 200, body = Vec<SandboxInfo>)),
-)]
-async fn list_labelled(
-    State(host): State<Arc<Host>>,
-    actor: Actor,
-    Query(query): Query<Vec<(String, String)>>,
-) -> Result<Json<Vec<SandboxInfo>>> {
-    let parse = |(name, label): &(String, String)| match name.as_str() {
-        "label" => parse_label(label),
-        _ => Err(format!(
-            "this host does not know the parameter \"{name:.80}\""
-        )),
-    };
-    let wanted: Result<Vec<_>, String> = query.iter().map(parse).collect();
+/// Reads the parameters `label`. A filtered page is refused, since it could pass for the last one.
+pub(super) fn parse_wanted_labels(
+    query: &[(String, String)],
+    range: &SandboxRange,
+) -> Result<Vec<(String, String)>> {
+    let labels = query.iter().filter(|(name, _)| name == "label");
+    let wanted: Result<Vec<_>, String> = labels.map(|(_, label)| parse_label(label)).collect();
     let wanted = wanted.map_err(HostError::invalid)?;
-    let mut all = listing::list_everywhere(&host, actor.team()).await?;
-    all.retain(|sandbox| has_labels(&sandbox.labels, &wanted));
-    Ok(Json(all))
+    if !wanted.is_empty() && *range != SandboxRange::default() {
+        let text = "a list by label has no pages; leave out after, until and limit";
+        return Err(HostError::invalid(text));
+    }
+    Ok(wanted)
 }
 
 /// The client with an operator's rights, if this host has one. `api::router` gives it to requests.

@@ -24,6 +24,7 @@ mod hosts;
 mod images;
 mod inside;
 mod keyed_requests;
+mod known_names;
 mod labels;
 mod lifetimes;
 mod logs;
@@ -36,9 +37,9 @@ mod services;
 mod sleep;
 mod socket;
 mod store;
-mod strict;
 mod teams;
 mod unread_body;
+mod versions;
 mod views;
 mod volumes;
 
@@ -56,6 +57,7 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::serve::ListenerExt;
 use axum::{Extension, Router};
+use serde_json::Value;
 use tidepool_basics::tasks;
 use tidepool_console::{refuse_other_origins, serve_files};
 use tidepool_proto::api::ApiError;
@@ -65,6 +67,7 @@ use utoipa::OpenApi;
 
 use self::actor::{Caller, identify_caller};
 use self::authority::Operator;
+use self::known_names::refuse_unknown_names;
 use self::labels::OperatorClient;
 use self::socket::SocketListener;
 use crate::cluster::forwarding::{forward, forward_to_running, forward_to_running_or_waiting};
@@ -81,8 +84,11 @@ use crate::membership::tls::TlsListener;
 )]
 struct OtherRoutes;
 
-/// The OpenAPI document of all routes of [`router`], as JSON.
-pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
+/// The OpenAPI document, as JSON.
+pub static OPENAPI: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", *DOCUMENT));
+
+/// The OpenAPI document of all routes of [`router`].
+static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     let all = OtherRoutes::openapi()
         .merge_from(hosts::list_routes().into_openapi())
         .merge_from(health::list_routes().into_openapi())
@@ -94,7 +100,6 @@ pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
         .merge_from(volumes::list_own_routes().into_openapi())
         .merge_from(volumes::list_changing_routes().into_openapi())
         .merge_from(sandboxes::list_own_routes().into_openapi())
-        .merge_from(labels::list_routes().into_openapi())
         .merge_from(lifetimes::list_routes().into_openapi())
         .merge_from(builds::list_routes().into_openapi())
         .merge_from(compose::list_routes().into_openapi())
@@ -114,11 +119,13 @@ pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
         .merge_from(inside::list_quiet_routes().into_openapi())
         .merge_from(views::list_routes().into_openapi())
         .merge_from(inside::list_routes().into_openapi());
-    format!("{:#}\n", document::complete_document(&all))
+    document::complete_document(&all)
 });
 
 /// Builds the API's routes.
 fn router(daemon: Arc<Daemon>) -> Router {
+    // The first request should not have to wait for the document.
+    tasks::spawn_blocking(|| LazyLock::force(&DOCUMENT));
     let host = daemon.host.clone();
     let of_daemon = store::list_routes()
         .merge(backups::list_routes())
@@ -154,7 +161,6 @@ fn router(daemon: Arc<Daemon>) -> Router {
     let operator = OperatorClient(daemon.require_operator().ok().cloned());
     let of_host = sandboxes::list_own_routes()
         .layer(Extension(operator))
-        .merge(labels::list_routes())
         .merge(lifetimes::list_routes().route_layer(handle.clone()))
         .merge(events::list_routes())
         .merge(images::list_routes())
@@ -172,17 +178,21 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .merge(of_host.with_state::<()>(host.clone()))
         .route("/v1/openapi.json", get(read_openapi))
         .layer(map_request_with_state(name, identify_caller))
-        .layer(DefaultBodyLimit::max(responses::MAX_REQUEST))
+        // The check of names reads each body that is no stream, and enforces its limit.
+        .layer(DefaultBodyLimit::disable())
+        .route_layer(from_fn_with_state(&DOCUMENT, refuse_unknown_names))
         .layer(map_response(responses::describe_rejection))
         .layer(map_request(unread_body::discard_rest_on_drop))
         .fallback(|| async { HostError::not_found("no such request; see GET /v1/openapi.json") })
         .merge(model::router(host.clone()))
         .layer(from_fn(refuse_other_origins))
         .merge(serve_files());
-    // Around the routes, because it changes the path.
+    // Around the routes, because they change the path.
     Router::new()
         .fallback_service(routes)
         .layer(from_fn_with_state(host, access::check_access))
+        .layer(map_request(versions::drop_strict_prefix))
+        .layer(from_fn(versions::exchange_versions))
         .layer(map_request(note_arrival))
 }
 
@@ -200,7 +210,8 @@ pub async fn serve_tls(listener: TlsListener, daemon: Arc<Daemon>) -> std::io::R
 
 /// Builds the routes for Prometheus and load balancers.
 pub fn metrics_router(daemon: Arc<Daemon>) -> Router {
-    health::list_open_routes().with_state::<()>(daemon).into()
+    Router::from(health::list_open_routes().with_state::<()>(daemon))
+        .route_layer(from_fn_with_state(&DOCUMENT, refuse_unknown_names))
 }
 
 /// Returns the OpenAPI document of this daemon.

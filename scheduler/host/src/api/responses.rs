@@ -8,9 +8,11 @@ use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use tidepool_basics::tasks;
+use tidepool_host_client::MAX_DOCUMENT;
 use tidepool_proto::ErrorReason;
 use tidepool_proto::api::{EmptyResult, Event};
 use tokio::net::TcpStream;
@@ -25,7 +27,7 @@ pub(super) const BYTES: &str = "application/octet-stream";
 /// The most bytes of a JSON request.
 pub(super) const MAX_REQUEST: usize = 4 << 20;
 /// The request for a group also has the archives of its volumes, in base64.
-pub(super) const MAX_CREATION: usize =
+const MAX_CREATION: usize =
     MAX_REQUEST + tidepool_proto::api::groups::MAX_GROUP_ARCHIVE_BYTES / 3 * 4;
 /// The most bytes of a rejection that its error quotes.
 const MAX_REJECTION: usize = 1024;
@@ -48,6 +50,30 @@ impl IntoResponse for HostError {
             _ => (status, error).into_response(),
         }
     }
+}
+
+/// Reads the body of a request, up to the limit of its route.
+pub(super) async fn read_body(body: Body, route: &str) -> Result<Bytes, (StatusCode, HostError)> {
+    let limit = match route {
+        "/v1/sandboxes" => MAX_CREATION,
+        "/v1/retention/apply" => MAX_DOCUMENT,
+        _ => MAX_REQUEST,
+    };
+    let (status, text) = match Limited::new(body, limit).collect().await {
+        Ok(body) => return Ok(body.to_bytes()),
+        Err(e) if e.is::<LengthLimitError>() => (
+            StatusCode::PAYLOAD_TOO_LARGE,
+            format!(
+                "the request is larger than its limit of {} MiB",
+                limit >> 20
+            ),
+        ),
+        Err(e) => (
+            StatusCode::BAD_REQUEST,
+            format!("cannot read the request: {e}"),
+        ),
+    };
+    Err((status, HostError::invalid(text)))
 }
 
 /// Gives the router's own rejections, such as that of malformed JSON, the body of every other

@@ -4,10 +4,9 @@
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::{DefaultBodyLimit, Path, Query, State};
+use axum::extract::{Path, Query, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
-use axum::routing::post;
 use axum::{Extension, Json};
 use futures::StreamExt;
 use serde::Serialize;
@@ -15,6 +14,7 @@ use tidepool_basics::tasks;
 use tidepool_host_client::{ACTOR, Call, calls};
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::*;
+use tidepool_proto::labels::has_labels;
 use tidepool_proto::teams::is_visible;
 use tidepool_runtime::SignalScope;
 use tokio::sync::mpsc;
@@ -25,11 +25,8 @@ use utoipa_axum::routes;
 use super::actor::Actor;
 use super::creation;
 use super::handles::read_owner;
-use super::labels::OperatorClient;
-use super::responses::{
-    BYTES, Done, LINES, MAX_CREATION, stream_events, stream_with_keep_alives, stream_work,
-};
-use super::strict::Checked;
+use super::labels::{OperatorClient, parse_wanted_labels};
+use super::responses::{BYTES, Done, LINES, stream_events, stream_with_keep_alives, stream_work};
 use crate::cluster::exec::{ExecRelay, KEEP_ALIVE};
 use crate::cluster::held_requests::{Arrival, HeldRequest};
 use crate::cluster::kept_calls::{offer_to_last_host, weigh_offer};
@@ -64,13 +61,10 @@ type WithHost = State<Arc<Host>>;
 pub(super) fn list_own_routes() -> OpenApiRouter<Arc<Host>> {
     OpenApiRouter::new()
         .routes(routes!(create_sandbox))
-        .route("/v1/strict/sandboxes", post(create_sandbox))
-        .layer(DefaultBodyLimit::max(MAX_CREATION))
         .routes(routes!(list_images))
         .routes(routes!(import_image))
         .routes(routes!(list_sandboxes))
         .routes(routes!(run_exec))
-        .route("/v1/strict/sandboxes/{sandbox}/exec", post(run_exec))
         .routes(routes!(prefetch_sandbox))
         .routes(routes!(list_annotations))
         .routes(routes!(read_annotation))
@@ -91,11 +85,6 @@ pub(super) fn list_forwarded_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(compare_checkpoints))
         .routes(routes!(restore_sandbox))
         .routes(routes!(roll_back))
-        .route(
-            "/v1/strict/sandboxes/{sandbox}/restore",
-            post(restore_sandbox),
-        )
-        .route("/v1/strict/sandboxes/{sandbox}/rollback", post(roll_back))
 }
 
 /// The forwarded routes that wake a sleeping sandbox.
@@ -177,7 +166,11 @@ async fn import_image(
 /// that never changes. A page that is shorter than its limit is the last one.
 #[utoipa::path(
     get, path = "/v1/sandboxes", tag = "sandboxes",
-    params(SandboxRange, SandboxFilter), responses((status = 200, body = Vec<SandboxInfo>)),
+    params(SandboxRange, SandboxFilter, (
+        "label" = Option<String>, Query,
+        description = "Lists only the sandboxes with this `KEY=VALUE`, without pages. It may be repeated."
+    )),
+    responses((status = 200, body = Vec<SandboxInfo>)),
 )]
 async fn list_sandboxes(
     State(host): WithHost,
@@ -185,7 +178,9 @@ async fn list_sandboxes(
     headers: HeaderMap,
     Query(range): Query<SandboxRange>,
     Query(filter): Query<SandboxFilter>,
+    Query(query): Query<Vec<(String, String)>>,
 ) -> Result<Json<Vec<SandboxInfo>>> {
+    let wanted = parse_wanted_labels(&query, &range)?;
     let listed = if headers.contains_key(FORWARDED) {
         listing::list_held_here(&host, &range).await
     } else if filter.living {
@@ -196,6 +191,7 @@ async fn list_sandboxes(
         listing::list_page(&host, actor.team(), &range).await
     };
     let mut listed = listed?;
+    listed.retain(|sandbox| has_labels(&sandbox.labels, &wanted));
     for info in &mut listed {
         omit_unproven_mask(&host, info);
     }
@@ -216,7 +212,7 @@ async fn create_sandbox(
     actor: Actor,
     Extension(operator): Extension<OperatorClient>,
     headers: HeaderMap,
-    Checked(request): Checked<CreateSandbox>,
+    Json(request): Json<CreateSandbox>,
 ) -> Response {
     creation::respond(host, actor, operator, &headers, request)
 }
@@ -361,7 +357,7 @@ async fn run_exec(
     name: SandboxRef,
     headers: HeaderMap,
     Extension(arrival): Extension<Arrival>,
-    Checked(request): Checked<ExecRequest>,
+    Json(request): Json<ExecRequest>,
 ) -> Result<Response> {
     let request = exec::check_request(request)?;
     let (tx, rx) = mpsc::channel::<ExecEvent>(QUEUED_EVENTS);
@@ -550,7 +546,7 @@ async fn restore_sandbox(
     actor: Actor,
     name: SandboxRef,
     headers: HeaderMap,
-    Checked(request): Checked<RestoreRequest>,
+    Json(request): Json<RestoreRequest>,
 ) -> Response {
     let may_pass_on = !headers.contains_key(FORWARDED);
     stream_work(|report| async move {
@@ -591,7 +587,7 @@ async fn roll_back(
     actor: Actor,
     name: SandboxRef,
     headers: HeaderMap,
-    Checked(request): Checked<RestoreRequest>,
+    Json(request): Json<RestoreRequest>,
 ) -> Response {
     let may_pass_on = !headers.contains_key(FORWARDED);
     stream_work(|report| async move {

@@ -4,10 +4,9 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{DefaultBodyLimit, Path, Query, State};
+use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use tidepool_basics::tasks;
-use tidepool_host_client::MAX_DOCUMENT;
 use tidepool_proto::NodeId;
 use tidepool_proto::api::overview::RulePreview;
 use tidepool_proto::api::retention::*;
@@ -15,7 +14,7 @@ use tidepool_proto::api::space::SpaceReport;
 use tidepool_proto::api::store::*;
 use tidepool_proto::api::{EmptyResult, Event};
 use tidepool_store_client::operator::{expiring, gc, nodes, plan, preview, retention};
-use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt};
+use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::actor::Actor;
@@ -45,7 +44,7 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Daemon>> {
         .routes(routes!(set_labels))
         .routes(routes!(keep_checkpoint))
         .routes(routes!(plan_retention))
-        .routes(routes!(apply_plan).layer(DefaultBodyLimit::max(MAX_DOCUMENT)))
+        .routes(routes!(apply_plan))
 }
 
 /// Shows how this host reaches its store.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use axum::extract::{Path, Query, State};
 use axum::{Extension, Json};
 use rand::seq::SliceRandom;
-use serde::Deserialize;
 use tidepool_basics::tasks;
 use tidepool_proto::api::PruneBuilds;
 use tidepool_proto::api::teams::*;
@@ -16,7 +15,6 @@ use utoipa_axum::routes;
 use super::actor::Actor;
 use super::authority::Operator;
 use super::member::Member;
-use super::strict::Strict;
 use crate::builds::prune_builds;
 use crate::daemon::Daemon;
 use crate::error::Result;
@@ -102,19 +100,10 @@ async fn show_team(
     teams::show_team(&daemon.host, &name).await.map(Json)
 }
 
-/// A [`SetTeam`] in which a mistyped quota is an error.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct StrictTeam {
-    #[serde(default)]
-    version: u64,
-    settings: Option<Strict<TeamSettings>>,
-}
-
 /// Creates a team, or replaces its settings. Only for operators.
 ///
-/// Unknown fields are refused. Sandboxes that exceed a new quota run on. So do those with a mount,
-/// a network or a model server whose grant is taken back, but they do not start again.
+/// Sandboxes that exceed a new quota run on. So do those with a mount, a network or a model server
+/// whose grant is taken back, but they do not start again.
 #[utoipa::path(
     post, path = "/v1/teams/{team}", tag = "teams",
     request_body = SetTeam, responses((status = 200, body = TeamInfo)),
@@ -124,12 +113,8 @@ async fn set_team(
     _: Operator,
     actor: Actor,
     Path(name): Path<String>,
-    Json(StrictTeam { version, settings }): Json<StrictTeam>,
+    Json(SetTeam { version, settings }): Json<SetTeam>,
 ) -> Result<Json<TeamInfo>> {
-    let settings = settings
-        .map(Strict::into_known)
-        .transpose()?
-        .unwrap_or_default();
     // In a task: a new quota must count the running sandboxes even if the client goes away.
     let change = async move {
         let info = teams::set_team(&daemon.host, &name, SetTeam { version, settings }).await?;
@@ -178,8 +163,6 @@ async fn list_tokens(State(daemon): WithDaemon, _: Operator) -> Result<Json<Vec<
 }
 
 /// Makes a token, and shows it this once. Only for operators.
-///
-/// Unknown fields are refused.
 #[utoipa::path(
     post, path = "/v1/tokens", tag = "teams",
     request_body = CreateToken, responses((status = 200, body = TokenInfo)),
@@ -188,9 +171,9 @@ async fn create_token(
     State(daemon): WithDaemon,
     _: Operator,
     actor: Actor,
-    Json(request): Json<Strict<CreateToken>>,
+    Json(request): Json<CreateToken>,
 ) -> Result<Json<TokenInfo>> {
-    let (teams, request) = (&daemon.host.teams, request.into_known()?);
+    let teams = &daemon.host.teams;
     teams.require_team(&request.team).await?;
     let info = teams.tokens.issue(request, &actor.name).await?;
     Ok(record_event(&daemon, &actor, "created", info).await)

@@ -13,7 +13,7 @@ use tidepool_proto::api::{CreateSandbox, MountSpec};
 use tidepool_proto::teams::{qualify, qualify_image};
 
 use super::rules::{Payload, Rule};
-use crate::api::responses::{MAX_CREATION, MAX_REQUEST};
+use crate::api::responses::read_body;
 use crate::error::{HostError, Result};
 use crate::teams::grants::covers_mount;
 
@@ -46,12 +46,8 @@ pub(super) async fn confine_body(
     let Some(payload) = rule.payload else {
         return Ok(());
     };
-    let limit = match payload {
-        Payload::Sandbox => MAX_CREATION,
-        _ => MAX_REQUEST,
-    };
-    let bytes = axum::body::to_bytes(std::mem::take(request.body_mut()), limit).await;
-    let bytes = bytes.map_err(describe_unreadable)?;
+    let bytes = read_body(std::mem::take(request.body_mut()), rule.path).await;
+    let bytes = bytes.map_err(|(_, refusal)| refusal)?;
     let fields: Map<String, Value> = serde_json::from_slice(&bytes).map_err(describe_unreadable)?;
     let mut body = Value::Object(fields);
     confine_fields(&mut body, payload, team)?;

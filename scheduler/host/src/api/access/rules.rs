@@ -118,9 +118,7 @@ const RULES: &[Rule] = &[
     rule("GET", "/v1/volumes/{volume}/files/stat", Read).raw(),
 
     rule("GET", "/v1/sandboxes", Read),
-    rule("GET", "/v1/strict/sandboxes", Read),
     rule("POST", "/v1/sandboxes", Write).with(Payload::Sandbox),
-    rule("POST", "/v1/strict/sandboxes", Write).with(Payload::Sandbox),
     rule("GET", "/v1/sandboxes/{sandbox}", Read),
     rule("DELETE", "/v1/sandboxes/{sandbox}", Write),
     rule("GET", "/v1/sandboxes/{sandbox}/annotation", Read),
@@ -139,7 +137,6 @@ const RULES: &[Rule] = &[
     rule("POST", "/v1/sandboxes/{sandbox}/services/{service}/stop", Write).raw(),
 
     rule("POST", "/v1/sandboxes/{sandbox}/exec", Write).raw(),
-    rule("POST", "/v1/strict/sandboxes/{sandbox}/exec", Write).raw(),
     rule("GET", "/v1/sandboxes/{sandbox}/execs", Read),
     rule("GET", "/v1/sandboxes/{sandbox}/jobs", Read).raw(),
     rule("GET", "/v1/sandboxes/{sandbox}/logs", Read).raw(),
@@ -170,13 +167,9 @@ const RULES: &[Rule] = &[
     rule("POST", "/v1/sandboxes/{sandbox}/checkpoints/{checkpoint}/ready", Write),
     rule("POST", "/v1/sandboxes/{sandbox}/restore", Write),
     rule("POST", "/v1/sandboxes/{sandbox}/rollback", Write),
-    rule("POST", "/v1/strict/sandboxes/{sandbox}/restore", Write),
-    rule("POST", "/v1/strict/sandboxes/{sandbox}/rollback", Write),
     rule("GET", "/v1/sandboxes/{sandbox}/relatives", Read),
     rule("POST", "/v1/sandboxes/{sandbox}/fork", Write).with(Payload::Forks),
     rule("POST", "/v1/sandboxes/{sandbox}/forks", Write).with(Payload::Forks),
-    rule("POST", "/v1/strict/sandboxes/{sandbox}/fork", Write).with(Payload::Forks),
-    rule("POST", "/v1/strict/sandboxes/{sandbox}/forks", Write).with(Payload::Forks),
     rule("POST", "/v1/sandboxes/{sandbox}/merge", Write).with(Payload::Merge).raw(),
 
     rule("GET", "/v1/sandboxes/{sandbox}/egress", Read).raw(),

@@ -74,7 +74,7 @@ fn each_strict_route_refuses_an_unknown_field() {
         );
         let response = send_head(&mut connect(&rig), &request);
         assert!(
-            response.contains("does not know the setting"),
+            response.contains("does not know the field"),
             "{route}: {response}"
         );
     }

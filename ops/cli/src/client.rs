@@ -44,7 +44,8 @@ impl Client {
         if token.is_none() && hosts.iter().any(|host| matches!(host, Endpoint::Host(_))) {
             warn_of_expiry(dir.as_ref(), ui);
         }
-        let mut host = HostClient::new(endpoints, Certificate::InDirectory(dir.into()));
+        let mut host =
+            HostClient::new(endpoints, Certificate::InDirectory(dir.into())).with_version_check();
         if let Some(token) = &token {
             host = host.with_token(token);
         }
@@ -87,15 +88,9 @@ impl Client {
     }
 
     /// Returns a client that acts as a member of a team.
-    pub(crate) async fn for_team(mut self, team: &str) -> Result<Self, Failure> {
+    pub(crate) fn for_team(mut self, team: &str) -> Self {
         self.host = self.host.with_header(TEAM, team);
-        // An older host would ignore the header, and act on another sandbox of the same name.
-        match self.ask(&calls::show_caller()).await {
-            Err(f) if f.kind() == Some(ErrorKind::NotFound) => {
-                Err(Failure::failed("this host knows no teams").hint("upgrade tidepool-host"))
-            }
-            shown => shown.map(|_| self),
-        }
+        self
     }
 
     /// Returns a client that shows the certificate in `dir`.

@@ -85,7 +85,7 @@ async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
         Command::Token(_) | Command::Retention(RetentionCommand::Set(_))
     );
     if let Some(team) = team.as_ref().filter(|_| !names_team) {
-        client = client.for_team(team).await?;
+        client = client.for_team(team);
     }
     let (socket, hosts) = (&cli.global.socket, &cli.global.hosts);
     let options = commands::ssh::list_proxy_options(socket, hosts, team.as_deref());

@@ -60,8 +60,6 @@ impl StoreArgs {
         let host = identity.map_or_else(|| client.clone(), |dir| client.with_identity(dir));
         let access = host.ask(&calls::show_store()).await;
         let access = access.map_err(|e| match e.kind() {
-            Some(ErrorKind::NotFound) => Failure::usage("this host's daemon is too old for this")
-                .hint("upgrade it, or name a store node with --store HOST:PORT --identity DIR"),
             Some(ErrorKind::Unavailable) => {
                 e.hint("to ask a store node instead, set --store HOST:PORT --identity DIR")
             }

@@ -12,7 +12,7 @@ use tidepool_proto::exec_output::{OutputReader, ReadEvent};
 use tidepool_proto::mask::Disturbance;
 use tidepool_proto::turn::ExitStatus;
 
-use crate::error::{Code, Result, allow};
+use crate::error::{Code, Result};
 use crate::sandbox::Sandbox;
 
 /// The most bytes of input in one request to the host.
@@ -148,9 +148,7 @@ impl Command {
     /// Masks the sandbox for an incident that only this gateway has seen.
     async fn add_to_mask(&mut self, incident: &Incident) -> Result<()> {
         let call = calls::add_to_mask(&self.sandbox.id, incident);
-        // A host of 0.6 keeps no mask.
-        allow(Code::NotFound, self.sandbox.ask(call).await)?;
-        Ok(())
+        self.sandbox.ask(call).await.map(drop)
     }
 
     pub(crate) async fn wait_for_end(&mut self) -> Result<ExitStatus> {

@@ -43,10 +43,7 @@ pub(crate) async fn fetch_authority(
     let request = calls::read_authority()
         .route
         .build_request(box_body(Empty::new()))?;
-    let response = host.exchange(request).await.map_err(|e| match e {
-        ClientError::CertificateRefused(_) => refuse_host("takes no tokens before release 0.4"),
-        e => e,
-    })?;
+    let response = host.exchange(request).await?;
     let pem = read_text(check_status(response).await?).await?;
     if digest_authority(&pem) != digest {
         return Err(refuse_host(

@@ -2,6 +2,7 @@
 //! in three steps: the route, its arguments, and the form of its response.
 
 use std::fmt::{self, Display};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -31,14 +32,34 @@ const SANDBOXES: &str = "/v1/sandboxes/";
 
 type Headers = &'static [(&'static str, &'static str)];
 type Reader<T> = for<'a> fn(Response<Incoming>, OnProgress<'a>) -> BoxFuture<'a, Result<T>>;
+type Filter<T> = Arc<dyn Fn(&mut T) + Send + Sync>;
 
 /// A request whose result is a `T`. It can be sent any number of times.
 pub struct Call<T> {
     pub(crate) route: Route,
-    pub(crate) read: Reader<T>,
+    read: Reader<T>,
+    filter: Option<Filter<T>>,
 }
 
 impl<T> Call<T> {
+    /// Lets the client itself take parts out of the result.
+    pub(crate) fn narrow(mut self, filter: impl Fn(&mut T) + Send + Sync + 'static) -> Self {
+        self.filter = Some(Arc::new(filter));
+        self
+    }
+
+    pub(crate) async fn read_result(
+        &self,
+        response: Response<Incoming>,
+        on_progress: OnProgress<'_>,
+    ) -> Result<T> {
+        let mut result = (self.read)(response, on_progress).await?;
+        if let Some(filter) = &self.filter {
+            filter(&mut result);
+        }
+        Ok(result)
+    }
+
     /// Splits the target of a request for a part of one sandbox: after the sandbox's name.
     fn split_at_sandbox(&self) -> Option<(&str, &str)> {
         let target = &self.route.target;
@@ -48,9 +69,7 @@ impl<T> Call<T> {
 
     /// Returns the call that shows the sandbox of this call, if it concerns one.
     pub(crate) fn show_own_sandbox(&self) -> Option<Call<SandboxInfo>> {
-        let mut route = Route::new(Method::GET, &[]);
-        route.target = self.split_at_sandbox()?.0.into();
-        Some(route.document())
+        Some(Route::get_target(self.split_at_sandbox()?.0).document())
     }
 
     /// Returns the same call with an id in the place of the sandbox's name.
@@ -61,7 +80,11 @@ impl<T> Call<T> {
             headers: self.route.headers,
             body: self.route.body.clone(),
         };
-        Some(route.read_by(self.read))
+        Some(Self {
+            route,
+            read: self.read,
+            filter: self.filter.clone(),
+        })
     }
 }
 
@@ -106,6 +129,14 @@ impl Route {
         }
     }
 
+    /// Begins a request that reads a whole path, which is encoded already.
+    pub(crate) fn get_target(target: &str) -> Self {
+        Self {
+            target: target.into(),
+            ..Self::new(Method::GET, &[])
+        }
+    }
+
     pub(crate) fn query(mut self, query: &impl Serialize) -> Self {
         let query = serde_urlencoded::to_string(query).expect("a query is flat");
         // A query may hold `@` as it is, and `@3` reads better in a log.
@@ -141,8 +172,12 @@ impl Route {
         })
     }
 
-    fn read_by<T>(self, read: Reader<T>) -> Call<T> {
-        Call { route: self, read }
+    pub(crate) fn read_by<T>(self, read: Reader<T>) -> Call<T> {
+        Call {
+            route: self,
+            read,
+            filter: None,
+        }
     }
 
     /// The response is one JSON document.

@@ -9,7 +9,7 @@ use tidepool_proto::NodeId;
 use tidepool_proto::api::backup::*;
 use tidepool_proto::api::certificates::*;
 use tidepool_proto::api::changes::*;
-use tidepool_proto::api::compose::{ComposeQuery, ComposeReading, ReadCompose};
+use tidepool_proto::api::compose::{ComposeReading, ReadCompose};
 use tidepool_proto::api::egress::*;
 use tidepool_proto::api::egress_change::EgressChange;
 use tidepool_proto::api::events::{EventLine, EventPage, EventRange, FollowEvents};
@@ -24,6 +24,7 @@ use tidepool_proto::api::store::*;
 use tidepool_proto::api::teams::*;
 use tidepool_proto::api::volumes::*;
 use tidepool_proto::api::*;
+use tidepool_proto::labels::has_labels;
 
 use crate::call::{Call, Route};
 use crate::connection::Tunnel;
@@ -132,7 +133,7 @@ pub fn list_sandboxes() -> Call<Vec<SandboxInfo>> {
     get(&["sandboxes"]).list()
 }
 
-/// Lists the sandboxes that run or wait on a host. A host before 0.7 lists all.
+/// Lists the sandboxes that run or wait on a host.
 pub fn list_living_sandboxes() -> Call<Vec<SandboxInfo>> {
     get(&["sandboxes"])
         .query(&SandboxFilter { living: true })
@@ -147,9 +148,12 @@ pub fn list_sandbox_range(range: &SandboxRange) -> Call<Vec<SandboxInfo>> {
 /// Lists the sandboxes that have all these labels.
 pub fn list_labelled(labels: &[(String, String)]) -> Call<Vec<SandboxInfo>> {
     let terms = labels.iter().map(|(k, v)| ("label", format!("{k}={v}")));
-    get(&["strict", "sandboxes"])
+    let wanted = labels.to_vec();
+    // A host of 0.8 ignores `label`, and the caller may remove all that is listed.
+    get(&["sandboxes"])
         .query(&Vec::from_iter(terms))
         .list()
+        .narrow(move |all: &mut Vec<SandboxInfo>| all.retain(|s| has_labels(&s.labels, &wanted)))
 }
 
 pub fn renew_sandbox(sandbox: &str, request: &RenewSandbox) -> Call<Renewal> {
@@ -159,27 +163,7 @@ pub fn renew_sandbox(sandbox: &str, request: &RenewSandbox) -> Call<Renewal> {
 }
 
 pub fn create_sandbox(request: &CreateSandbox) -> Call<SandboxInfo> {
-    // At the plain route, a host before 0.4 would create the sandbox without its needs.
-    let route: &[&str] = if request.needs.is_empty()
-        && request.group.is_none()
-        && request.egress.is_none()
-        && request.model_at.is_empty()
-        && request.sleep_after_s.is_none()
-        && request.isolation.is_none()
-        && request.own_size.is_none()
-        && request.host.is_none()
-        && request.ttl_s.is_none()
-        && request.on_expiry.is_none()
-        && request.labels.is_empty()
-        && !request.has_volumes()
-        && !request.has_container_settings()
-        && !request.remove_after_main
-    {
-        &["sandboxes"]
-    } else {
-        &["strict", "sandboxes"]
-    };
-    post(route).json(request).work()
+    post(&["sandboxes"]).json(request).work()
 }
 
 pub fn show_sandbox(sandbox: &str) -> Call<SandboxInfo> {
@@ -446,9 +430,9 @@ pub fn prune_builds(request: &PruneBuilds) -> Call<PrunedBuilds> {
 }
 
 pub fn read_compose(request: &ReadCompose) -> Call<ComposeReading> {
-    let query = ComposeQuery { newer_fields: true };
+    // Without this parameter, a host of 0.8 leaves fields out of the project.
     post(&["compose", "read"])
-        .query(&query)
+        .query(&[("newer_fields", true)])
         .json(request)
         .document()
 }
@@ -456,9 +440,7 @@ pub fn read_compose(request: &ReadCompose) -> Call<ComposeReading> {
 // Commands
 
 pub fn run_exec(sandbox: &str, request: &ExecRequest) -> Call<Events<ExecEvent>> {
-    let is_strict = request.service.is_some() || request.refuse_undone || request.follow;
-    let route = post_action(sandbox, "exec", is_strict);
-    route.json(request).events()
+    post(&["sandboxes", sandbox, "exec"]).json(request).events()
 }
 
 pub fn list_execs(sandbox: &str) -> Call<Vec<ExecInfo>> {
@@ -639,42 +621,23 @@ pub fn compare_checkpoints(sandbox: &str, from: &str, to: Option<&str>) -> Call<
 }
 
 pub fn restore_sandbox(sandbox: &str, request: &RestoreRequest) -> Call<RestoreInfo> {
-    post_action(sandbox, "restore", request.verify)
+    post(&["sandboxes", sandbox, "restore"])
         .json(request)
         .work()
 }
 
 pub fn roll_back(sandbox: &str, request: &RestoreRequest) -> Call<RestoreInfo> {
-    post_action(sandbox, "rollback", request.verify)
+    post(&["sandboxes", sandbox, "rollback"])
         .json(request)
         .work()
 }
 
 pub fn fork_sandbox(sandbox: &str, request: &ForkRequest) -> Call<RestoreInfo> {
-    let is_confined =
-        request.writes.is_some() || request.egress.is_some() || request.isolation.is_some();
-    post_action(
-        sandbox,
-        "fork",
-        is_confined || request.verify || request.host.is_some(),
-    )
-    .json(request)
-    .work()
+    post(&["sandboxes", sandbox, "fork"]).json(request).work()
 }
 
 pub fn fork_many(sandbox: &str, request: &ForkMany) -> Call<Forks> {
-    post_action(sandbox, "forks", request.writes.is_some() || request.verify)
-        .json(request)
-        .work()
-}
-
-/// At the plain route, an older host would ignore `verify`, or make a fork without its rules.
-fn post_action(sandbox: &str, last: &str, is_strict: bool) -> Route {
-    if is_strict {
-        post(&["strict", "sandboxes", sandbox, last])
-    } else {
-        post(&["sandboxes", sandbox, last])
-    }
+    post(&["sandboxes", sandbox, "forks"]).json(request).work()
 }
 
 pub fn merge_sandbox(sandbox: &str, request: &MergeRequest) -> Call<MergeInfo> {

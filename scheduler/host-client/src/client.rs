@@ -16,6 +16,7 @@ use hyper::body::{Frame, Incoming};
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use serde::de::DeserializeOwned;
 use tidepool_proto::api::{Event, Progress};
+use tidepool_proto::release::{VERSION, VERSION_HEADER};
 use tidepool_proto::teams::Token;
 use tidepool_startup::address::Address;
 
@@ -25,6 +26,7 @@ use crate::connection::{Connection, RequestBody, box_body};
 use crate::endpoint::{Certificate, Detour, Endpoint, begin_tls};
 use crate::error::{ClientError, Result};
 use crate::response::{Events, check_status, stream_bytes};
+use crate::version::check_host_version;
 
 /// The header that marks a request of another host. The receiver must not forward it again.
 pub const FORWARDED: HeaderName = HeaderName::from_static("tidepool-forwarded");
@@ -68,6 +70,8 @@ pub struct HostClient {
     on_spare: Option<SpareObserver>,
     /// The index of the daemon that answered last.
     current: Arc<AtomicUsize>,
+    /// The index of the daemon whose version has passed the check last. `None` turns the check off.
+    checked: Option<Arc<AtomicUsize>>,
     certificate: Certificate,
     /// Set in each request.
     headers: HeaderMap,
@@ -84,6 +88,7 @@ impl HostClient {
             on_spare: None,
             endpoints: endpoints.into(),
             current: Arc::default(),
+            checked: None,
             certificate,
             headers: HeaderMap::new(),
             is_peer: false,
@@ -102,6 +107,12 @@ impl HostClient {
             is_peer: true,
             ..Self::new(vec![Endpoint::Host(Address::Ip(addr))], certificate)
         }
+    }
+
+    /// Refuses a daemon of a release that is too old, before that daemon gets any call.
+    pub fn with_version_check(mut self) -> Self {
+        self.checked = Some(Arc::new(AtomicUsize::new(usize::MAX)));
+        self
     }
 
     /// Lets the client of a peer connect through a third host.
@@ -174,7 +185,7 @@ impl HostClient {
         mut on_progress: impl FnMut(Progress) + Send,
     ) -> Result<T> {
         let response = self.send_whole(&call.route).await?;
-        (call.read)(response, &mut on_progress).await
+        call.read_result(response, &mut on_progress).await
     }
 
     /// As [`Self::ask`], on a connection that the caller keeps. Drop that connection after an
@@ -183,7 +194,8 @@ impl HostClient {
         let body = box_body(Full::new(call.route.body.clone()));
         connection.headers = self.list_headers();
         let response = connection.exchange(call.route.build_request(body)?).await?;
-        (call.read)(check_status(response).await?, &mut |_| {}).await
+        call.read_result(check_status(response).await?, &mut |_| {})
+            .await
     }
 
     /// Starts a long request, for a caller that reads its events at its own pace.
@@ -201,7 +213,7 @@ impl HostClient {
     ) -> Result<T> {
         let body = box_body(StreamBody::new(content.map_ok(Frame::data)));
         let response = self.send(&call.route, body).await?;
-        (call.read)(response, &mut |_| {}).await
+        call.read_result(response, &mut |_| {}).await
     }
 
     /// Tries each daemon once, beginning with the one that answered last.
@@ -227,7 +239,7 @@ impl HostClient {
             }
             let connected = match self.detour {
                 Some(detour) => self.connect_by_detour(detour, limit).await,
-                None => self.endpoints[i].connect(&self.certificate, limit).await,
+                None => self.connect_directly(i, limit).await,
             };
             match connected {
                 Ok(mut connection) => {
@@ -238,6 +250,7 @@ impl HostClient {
                     connection.headers = self.list_headers();
                     return Ok(connection);
                 }
+                Err(e @ ClientError::OldHost(_)) => return Err(e),
                 Err(_) if is_spare || matches!(failure, ClientError::CertificateRefused(_)) => {}
                 Err(e) => failure = e,
             }
@@ -245,10 +258,24 @@ impl HostClient {
         Err(failure)
     }
 
+    async fn connect_directly(&self, index: usize, limit: Duration) -> Result<Connection> {
+        let endpoint = &self.endpoints[index];
+        let mut connection = endpoint.connect(&self.certificate, limit).await?;
+        if let Some(checked) = &self.checked
+            && checked.load(Ordering::Relaxed) != index
+        {
+            check_host_version(&mut connection, &self.list_headers()).await?;
+            checked.store(index, Ordering::Relaxed);
+        }
+        Ok(connection)
+    }
+
     fn list_headers(&self) -> HeaderMap {
         let mut headers = self.headers.clone();
         if self.is_peer {
             headers.insert(FORWARDED, HeaderValue::from_static("1"));
+        } else {
+            headers.insert(VERSION_HEADER, HeaderValue::from_static(VERSION));
         }
         headers
     }

@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use tidepool_proto::api::ApiError;
+use tidepool_proto::release::Release;
 use tidepool_proto::{ErrorKind, ErrorReason};
 
 pub(crate) type Result<T> = std::result::Result<T, ClientError>;
@@ -14,7 +15,7 @@ pub enum ClientError {
     /// The host answered with an error. `errno` comes from the file system of a sandbox.
     #[error("{error}")]
     Api { error: ApiError, errno: Option<i32> },
-    /// A failure without an [`ApiError`], as from a proxy or an older daemon.
+    /// A failure without an [`ApiError`], as from a proxy.
     #[error(
         "the host daemon answered with HTTP status {code}{}",
         after_colon(text)
@@ -32,6 +33,13 @@ pub enum ClientError {
     /// One side does not accept the other's certificate. A retry fails again.
     #[error("{0}")]
     CertificateRefused(String),
+    /// The host has this version, which is too old. The call was not sent.
+    #[error(
+        "the host runs {0:.40}, and this client needs {oldest} or newer; upgrade the host, or use \
+         a client of the host's release",
+        oldest = Release::OLDEST_PEER
+    )]
+    OldHost(String),
     /// The connection ended early. The host may have carried out the request.
     #[error("the connection to the host daemon was lost: {0}")]
     Lost(String),
@@ -92,7 +100,7 @@ impl ClientError {
             Self::NoSocket { .. } | Self::NoHost { .. } | Self::Lost(_) => ErrorKind::Unavailable,
             Self::BadCertificate { .. } | Self::Unsendable(_) => ErrorKind::Invalid,
             Self::CertificateRefused(_) => ErrorKind::Denied,
-            Self::Upload(_) | Self::Unexpected { .. } => ErrorKind::Failed,
+            Self::OldHost(_) | Self::Upload(_) | Self::Unexpected { .. } => ErrorKind::Failed,
         }
     }
 }

@@ -19,7 +19,7 @@
 //!
 //! Layers, from top to bottom; imports go down:
 //! - `retry`: idempotency keys and repetitions
-//! - `client`: chooses a host, and sends calls
+//! - `client`: chooses a host, and sends calls; `version`: refuses a host that is too old
 //! - [`calls`]: one function for each request; `call`: their parts
 //! - `endpoint`, `authority`, `connection`: sockets, TLS and the exchange of one request
 //! - `response`: documents, lines of events and refusals, each with a limit
@@ -34,6 +34,7 @@ mod endpoint;
 mod error;
 mod response;
 mod retry;
+mod version;
 
 pub use call::Call;
 pub use client::{

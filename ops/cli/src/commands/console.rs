@@ -85,16 +85,12 @@ pub(crate) async fn run(args: ConsoleArgs, client: &Client, ui: Ui) -> Result<()
     served.map_err(failed)
 }
 
-/// Fails if no host admits the caller, or if the host has no console. A store in trouble is no
-/// failure: the console shows it.
+/// Fails if no host admits the caller. A store in trouble is no failure: the console shows it.
 async fn check_access(client: &Client) -> Result<(), Failure> {
     client.host.connect().await?;
     let call = calls::read_overview(&OverviewRange::default());
     match tokio::time::timeout(CHECK_TIME, client.ask(&call)).await {
         Ok(Err(e)) if e.kind() == Some(ErrorKind::Denied) => Err(e),
-        Ok(Err(e)) if e.kind() == Some(ErrorKind::NotFound) => {
-            Err(Failure::failed("this host has no console").hint("upgrade tidepool-host"))
-        }
         _ => Ok(()),
     }
 }

@@ -2,7 +2,6 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use tidepool_host_client::calls;
-use tidepool_proto::ErrorKind;
 use tidepool_proto::api::egress::{EgressPolicy, WriteMode};
 use tidepool_proto::api::egress_change::{EgressChange, list_fields};
 
@@ -191,30 +190,8 @@ pub(crate) async fn run(command: EgressCommand, client: &Client, ui: Ui) -> Resu
             }
         }
     }
-    let policy = match client.ask(&calls::change_egress(&name, &change)).await {
-        Err(f) if f.kind() == Some(ErrorKind::NotFound) => {
-            replace_all_rules(client, &name, &change, ui).await?
-        }
-        changed => changed?,
-    };
+    let policy = client.ask(&calls::change_egress(&name, &change)).await?;
     ui.print_result(&policy, || describe_policy(&policy))
-}
-
-/// A host of release 0.4 knows no changes. A missing sandbox or secret is an error here too.
-async fn replace_all_rules(
-    client: &Client,
-    name: &str,
-    change: &EgressChange,
-    ui: Ui,
-) -> Result<EgressPolicy, Failure> {
-    let old = client.ask(&calls::show_egress(name)).await?;
-    let new = change.apply_to(&old);
-    let new = new.map_err(|text| Failure::usage(human::escape(&text)))?;
-    let stored = client.ask(&calls::replace_egress(name, &new)).await?;
-    ui.warn(
-        "the sandbox's host has an older release, on which a parallel change may undo this one",
-    );
-    Ok(stored)
 }
 
 fn describe_policy(policy: &EgressPolicy) -> String {

@@ -14,7 +14,7 @@ use tidepool_startup::seconds::parse_time;
 
 use crate::client::Client;
 use crate::commands::status;
-use crate::failure::{Cause, Failure};
+use crate::failure::Failure;
 use crate::help;
 use crate::human;
 use crate::ui::{Ui, flexible, left, right, table};
@@ -189,20 +189,12 @@ async fn invite_hosts(client: &Client, ui: Ui, minutes: u64, uses: u32) -> Resul
 }
 
 async fn invite_spot_hosts(client: &Client, ui: Ui, minutes: u64) -> Result<(), Failure> {
-    // A host before 0.6 ignores `spot`. It refuses a token without uses, and so gives no other.
     let request = InviteHosts {
         minutes,
         uses: 0,
         spot: true,
     };
-    let invited = client.ask(&calls::invite_hosts(&request)).await;
-    let invitation = invited.map_err(|mut e| {
-        if e.cause == Cause::Kind(ErrorKind::Invalid) {
-            e.hints
-                .push("spot hosts need a cluster of release 0.6".into());
-        }
-        e
-    })?;
+    let invitation = client.ask(&calls::invite_hosts(&request)).await?;
     ui.note("on each spot host, set `spot` and `join` in /etc/tidepool/host.toml and restart it");
     if let Some(serial) = invitation.serial.as_ref().and_then(|s| s.get(..8)) {
         let serial = human::escape(serial);
@@ -283,7 +275,7 @@ async fn drain_host(client: &Client, ui: Ui, host: &str, dry_run: bool) -> Resul
         let mut sandboxes = client.ask(&calls::list_living_sandboxes()).await?;
         sandboxes.retain(|sandbox| sandbox.host.as_ref() == Some(&drained.name));
         warnings.extend(sandboxes.iter().filter_map(describe_drain_risk));
-        // A host of an older release reports no memory, and has no plan.
+        // A lost host reports no memory, and has no plan.
         if drained.memory.is_some() {
             match client.ask(&calls::plan_drain(&drained.id)).await {
                 Ok(found) => warnings.extend(describe_stays(plan.insert(found))),

@@ -94,9 +94,6 @@ pub(crate) async fn create_with_login(
     let create = calls::create_sandbox(request);
     let failure = match client.ask_keyed(&create).await {
         Err(f) if f.kind() == Some(ErrorKind::NotFound) && is_registry_name(&request.image) => f,
-        Err(f) if f.kind() == Some(ErrorKind::NotFound) && !request.needs.is_empty() => {
-            return Err(f.hint("--need works with hosts of 0.4 or newer; see `tidepool status`"));
-        }
         Err(f) => return Err(explain_taken_name(f, &request.name, client).await),
         created => return created,
     };

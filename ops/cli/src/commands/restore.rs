@@ -129,8 +129,7 @@ pub(crate) async fn restore(args: RestoreArgs, client: &Client, ui: Ui) -> Resul
         return print_plan("restore", sandbox, &request, client, ui).await;
     }
     let call = calls::restore_sandbox(sandbox, &request);
-    let restored = client.ask_keyed(&call).await;
-    let restored = restored.map_err(|f| hint_at_release(f, &request))?;
+    let restored = client.ask_keyed(&call).await?;
     print_outcome(Action::Restore(&request), &restored, ui)
 }
 
@@ -149,18 +148,8 @@ pub(crate) async fn rollback(args: RollbackArgs, client: &Client, ui: Ui) -> Res
         return print_plan("rollback", sandbox, &request, client, ui).await;
     }
     let call = calls::roll_back(sandbox, &request);
-    let restored = client.ask_keyed(&call).await;
-    let restored = restored.map_err(|f| hint_at_release(f, &request))?;
+    let restored = client.ask_keyed(&call).await?;
     print_outcome(Action::Rollback(&request), &restored, ui)
-}
-
-/// An older host lacks the route of a request with `verify`, and does not say more than that.
-fn hint_at_release(failure: Failure, request: &RestoreRequest) -> Failure {
-    if request.verify && failure.kind() == Some(ErrorKind::NotFound) {
-        return failure
-            .hint("if the request is unknown, upgrade the hosts: --verify needs release 0.5");
-    }
-    failure
 }
 
 pub(crate) async fn fork(args: ForkArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
@@ -313,9 +302,6 @@ pub(super) fn warn_about_restore(info: &RestoreInfo, ui: Ui) {
     warn_about_risks(std::slice::from_ref(info), ui);
     if let Some(salvaged) = &info.salvaged {
         warn_about_losses(salvaged, ui);
-    }
-    if !info.verified {
-        ui.warn("the restored files were not compared with the checkpoint");
     }
 }
 

@@ -95,9 +95,6 @@ pub(crate) async fn run(
         info.not_covered.clear();
     }
     warn_about_gaps(&info, ui);
-    if is_detached && info.main_command.is_none() {
-        ui.note("its host is older than 0.6, so `tidepool wait` cannot tell of this command");
-    }
     // In a terminal and in the background, no exit code tells of a failed download.
     let hides_failures = is_detached || plan.options.tty;
     let lacks_network = plan.lacks_network;

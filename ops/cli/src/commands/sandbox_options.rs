@@ -76,9 +76,6 @@ pub(crate) struct SandboxOptions {
     /// files]
     #[arg(long, value_enum, value_name = "WAY")]
     if_unrestorable: Option<FallbackOption>,
-    /// The same as --if-unrestorable older
-    #[arg(long, conflicts_with = "if_unrestorable")]
-    accept_older: bool,
     /// Fail a turn whose processes cannot be saved, instead of committing only its files
     #[arg(long)]
     require_processes: bool,
@@ -206,7 +203,6 @@ impl SandboxOptions {
             agent: self.agent,
             model_urls: self.model_url.into_iter().collect(),
             model_at: self.model_at,
-            accept_older: self.accept_older,
             if_unrestorable: self.if_unrestorable.map(Fallback::from),
             require_processes: self.require_processes,
             durability: match self.durability {

@@ -37,7 +37,7 @@ pub(crate) async fn run(args: StatusArgs, client: &Client, ui: Ui) -> Result<(),
         Threshold::Warning => HealthState::Warning,
         Threshold::Critical => HealthState::Critical,
     });
-    let state = judge_health(&status);
+    let state = HealthState::of(&status.conditions);
     if limit.is_some_and(|limit| state >= limit) {
         let text = format!(
             "the cluster's health is {}; see its conditions",
@@ -48,27 +48,14 @@ pub(crate) async fn run(args: StatusArgs, client: &Client, ui: Ui) -> Result<(),
     Ok(())
 }
 
-fn judge_health(status: &HostStatus) -> HealthState {
-    match HealthState::of(&status.conditions) {
-        // A daemon of an older release has only warnings.
-        HealthState::Ok if !status.warnings.is_empty() => HealthState::Warning,
-        state => state,
-    }
-}
-
 /// Describes each condition of a severity, with its remedy on a line of its own.
 fn describe_conditions(status: &HostStatus, severity: Severity) -> String {
     let describe = |c: &Condition| {
         let (message, remedy) = (human::escape(&c.message), human::escape(&c.remedy));
         format!("{message}\n  to do: {remedy}")
     };
-    let lines: Vec<String> = if status.conditions.is_empty() && severity == Severity::Warning {
-        status.warnings.iter().map(|w| human::escape(w)).collect()
-    } else {
-        let chosen = status.conditions.iter().filter(|c| c.severity == severity);
-        chosen.map(describe).collect()
-    };
-    lines.join("\n")
+    let chosen = status.conditions.iter().filter(|c| c.severity == severity);
+    Vec::from_iter(chosen.map(describe)).join("\n")
 }
 
 fn describe_space(upkeep: &UpkeepStatus) -> String {
@@ -113,7 +100,6 @@ fn describe_pause(pause: &ExpiryPause) -> String {
         "clock_jump" => "after a jump of the clock".to_owned(),
         "rule_change" => "for what a changed rule makes due sooner".to_owned(),
         "no_agreed_time" => "until most store nodes respond with the same time".to_owned(),
-        "upgrade" => "until all store nodes are upgraded".to_owned(),
         other => format!("({})", human::escape(other)),
     };
     match pause.ends_in_s {
@@ -156,7 +142,7 @@ fn describe(s: &HostStatus) -> String {
                 human::duration(s.uptime_s)
             ),
         ),
-        ("health", judge_health(s).name().to_owned()),
+        ("health", HealthState::of(&s.conditions).name().to_owned()),
         ("critical", describe_conditions(s, Severity::Critical)),
         ("warnings", describe_conditions(s, Severity::Warning)),
         (
@@ -168,8 +154,7 @@ fn describe(s: &HostStatus) -> String {
                 human::count(store.chunks, "chunk", "chunks"),
                 human::size(store.chunk_bytes),
                 match store.copies {
-                    // A host of 0.4 reports 0 while a shard elects its leader.
-                    Some(0) | None => String::new(),
+                    None => String::new(),
                     Some(copies) => format!(", each on {}", human::count(copies, "node", "nodes")),
                 }
             ),

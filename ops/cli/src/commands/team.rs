@@ -156,8 +156,6 @@ pub(crate) async fn run(command: TeamCommand, client: &Client, ui: Ui) -> Result
         let settings = changes.apply(old);
         calls::set_team(&changes.name, &SetTeam { version, settings })
     };
-    let wants_own_size = matches!(&command, TeamCommand::Create(changes) | TeamCommand::Set(changes)
-        if changes.own_size == Some(true));
     let (done, call) = match command {
         TeamCommand::List => {
             let all = client.ask(&calls::list_teams()).await?;
@@ -172,9 +170,6 @@ pub(crate) async fn run(command: TeamCommand, client: &Client, ui: Ui) -> Result
         TeamCommand::Rm { name } => ("removed", calls::remove_team(&name)),
     };
     let team = client.ask(&call).await?;
-    if wants_own_size && !team.settings.own_size {
-        ui.warn("the host has ignored --own-size; upgrade all hosts, and set the option again");
-    }
     warn_about_grants(&team, ui);
     ui.print_result(&team, || {
         format!("{done} team {}", human::escape(&team.name))

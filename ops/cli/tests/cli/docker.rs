@@ -49,13 +49,13 @@ const COMMON_LINES: [(&str, Outcome); 40] = [
     ("run --name web --init --platform linux/amd64 --restart no --cap-add CHOWN --memory-swap -1 \
       --shm-size 1m --tmpfs /t:size=1k --ulimit core=0:-1 --add-host db:::1 \
       --mount type=bind,src=/a,dst=/b,readonly app", Does(
-        &[r#"POST /strict/sandboxes {"shm_bytes":1048576,
+        &[r#"POST /sandboxes {"shm_bytes":1048576,
             "tmpfs":[{"target":"/t","size_bytes":1024}],
               "ulimits":{"core":{"soft":0,"hard":-1}},"extra_hosts":{"db":"::1"},
               "mounts":[{"source":"/a","target":"/b","read_only":true}]}"#, EXEC], "")),
     ("run --name web -p 0:80 app", Does(&[CREATE, EXEC], "leads to port 80 of web")),
     ("run -d --rm --name web --key k app", Does(
-        &[r#"POST /strict/sandboxes {"main_key":"k","remove_after_main":true}"#, EXEC], "web\n")),
+        &[r#"POST /sandboxes {"main_key":"k","remove_after_main":true}"#, EXEC], "web\n")),
     ("run --name web -e A=1 -e TERM --env-file vars app", Does(
         &[r#"POST /sandboxes {"env":["B='x y' $A","A=1","TERM=xterm-test"]}"#, EXEC], "")),
     ("run --name web -v data:/data app", Does(
@@ -140,7 +140,6 @@ fn start_server() -> Server {
     let server = Server::new([
         ("GET /v1/sandboxes", Reply::json(json!([web, old]))),
         ("POST /v1/sandboxes", Reply::done(web.clone())),
-        ("POST /v1/strict/sandboxes", Reply::done(web.clone())),
         ("/v1/sandboxes/web", Reply::json(web.clone())),
         ("/v1/sandboxes/old", Reply::json(old)),
         ("/v1/sandboxes/web/exec", exec),

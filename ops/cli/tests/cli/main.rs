@@ -10,6 +10,7 @@ mod errors;
 mod exec;
 mod next_steps;
 mod output;
+mod releases;
 mod server;
 mod terminal;
 mod text_files;

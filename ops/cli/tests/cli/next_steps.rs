@@ -50,16 +50,14 @@ fn move_names_the_new_host() {
 }
 
 #[test]
-fn status_does_not_take_a_shard_without_a_leader_for_lost_copies() {
-    for (copies, end) in [(0, "4.0 KiB\n"), (2, "4.0 KiB, each on 2 nodes\n")] {
-        let store = json!({"endpoint": "embedded", "chunks": 3, "chunk_bytes": 4096, "ready": true,
-            "copies": copies});
-        let status = json!({"version": "0.4.0", "host": "h", "uptime_s": 1, "state_dir": "/s",
-            "probe_set": "walk", "runc": null, "criu": null, "kernel": "6.1", "warnings": [],
-            "sandboxes_running": 0, "sandboxes_total": 0, "store": store});
-        let run = Server::new([("/v1/status", Reply::json(status))]).run("status");
-        assert!(run.stdout.contains(end), "{run:?}");
-    }
+fn status_tells_the_number_of_copies() {
+    let store = json!({"endpoint": "embedded", "chunks": 3, "chunk_bytes": 4096, "ready": true,
+        "copies": 2});
+    let status = json!({"version": "0.9.0", "host": "h", "uptime_s": 1, "state_dir": "/s",
+        "probe_set": "walk", "runc": null, "criu": null, "kernel": "6.1",
+        "sandboxes_running": 0, "sandboxes_total": 0, "store": store});
+    let run = Server::new([("/v1/status", Reply::json(status))]).run("status");
+    assert!(run.stdout.contains("4.0 KiB, each on 2 nodes\n"), "{run:?}");
 }
 
 #[test]

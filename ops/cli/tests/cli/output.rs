@@ -540,57 +540,48 @@ fn dry_run_prints_the_request_and_changes_nothing() {
 fn gaps_of_a_checkpoint_cause_a_warning_even_with_quiet() {
     let mut info = sandbox("web", "running");
     info["not_covered"] = json!(["host directory /data at /mnt"]);
-    let mut unverified = restored();
-    unverified["verified"] = json!(false);
-    let server = Server::new([
-        ("POST /v1/sandboxes", Reply::done(info)),
-        ("/v1/sandboxes/web/restore", Reply::done(unverified)),
-    ]);
+    let server = Server::new([("POST /v1/sandboxes", Reply::done(info))]);
     let run = server.run("-q sandbox create web debian");
     assert_eq!(
         run.stderr,
         "tidepool: warning: no checkpoint of web covers host directory /data at /mnt\n"
     );
-    let run = server.run("-q restore web");
-    assert!(
-        run.stderr
-            .contains("warning: the restored files were not compared"),
-        "{run:?}"
-    );
 }
 
 #[test]
-fn restore_says_verified_only_of_checked_contents_and_verify_takes_the_strict_route() {
-    let reply = |verified: bool| {
+fn restore_says_verified_only_of_checked_contents() {
+    for is_verified in [false, true] {
         let mut info = restored();
-        info["contents_verified"] = json!(verified);
-        Reply::done(info)
-    };
-    let server = Server::new([
-        ("/v1/sandboxes/web/restore", reply(false)),
-        ("/v1/sandboxes/web/fork", Reply::done(restored())),
-        ("/v1/strict/sandboxes/web/restore", reply(true)),
-        ("/v1/strict/sandboxes/web/rollback", reply(true)),
-        ("/v1/strict/sandboxes/web/fork", reply(true)),
-    ]);
-    for command in ["restore web", "fork web copy"] {
-        let run = server.run(command);
-        assert!(
-            run.stdout.contains("fetched") && !run.stdout.contains("verified"),
-            "{run:?}"
-        );
-    }
-    for command in ["restore web", "rollback web --to @3", "fork web copy"] {
-        let run = server.run(&format!("{command} --verify"));
-        assert!(run.stdout.ends_with("files verified\n"), "{run:?}");
+        info.as_object_mut().unwrap().remove("verified");
+        info["contents_verified"] = json!(is_verified);
+        let server = Server::new([
+            ("/v1/sandboxes/web/restore", Reply::done(info.clone())),
+            ("/v1/sandboxes/web/rollback", Reply::done(info.clone())),
+            ("/v1/sandboxes/web/fork", Reply::done(info)),
+        ]);
+        let option = if is_verified { " --verify" } else { "" };
+        for command in ["restore web", "rollback web --to @3", "fork web copy"] {
+            let run = server.run(&format!("{command}{option}"));
+            assert!(run.stdout.contains("fetched"), "{run:?}");
+            assert_eq!(run.stdout.contains("verified"), is_verified, "{run:?}");
+            let action = command.split(' ').next().unwrap();
+            assert_eq!(
+                server.request_to(action).json()["verify"] == true,
+                is_verified
+            );
+        }
     }
 }
 
 #[test]
 fn status_without_a_ready_store_fails_and_shows_warnings() {
+    let conditions = ["no CRIU", "no eBPF"].map(|message| {
+        json!({"kind": "k", "severity": "warning", "subject": "", "message": message,
+            "remedy": "install it", "count": 1})
+    });
     let status = json!({"version": "0.1.0", "host": "h", "uptime_s": 3661, "state_dir": "/s",
         "probe_set": "walk", "runc": "1.1", "criu": null, "kernel": "6.1",
-        "warnings": ["no CRIU", "no eBPF"], "sandboxes_running": 1, "sandboxes_total": 2,
+        "conditions": conditions, "sandboxes_running": 1, "sandboxes_total": 2,
         "store": {"endpoint": "embedded", "chunks": 3, "chunk_bytes": 4096, "ready": false}});
     let server = Server::new([("/v1/status", Reply::json(status))]);
     let run = server.run("status");
@@ -600,7 +591,8 @@ fn status_without_a_ready_store_fails_and_shows_warnings() {
         "criu       missing\n",
         "store      embedded, not ready; 3 chunks, 4.0 KiB\n",
         "sandboxes  1 running of 2\n",
-        "warnings   no CRIU\n           no eBPF\n",
+        "warnings   no CRIU\n",
+        "to do: install it\n           no eBPF\n",
     ] {
         assert!(run.stdout.contains(text), "{text}: {run:?}");
     }

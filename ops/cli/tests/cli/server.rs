@@ -17,6 +17,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
+use tidepool_proto::release::{VERSION, VERSION_HEADER};
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 
@@ -85,6 +86,8 @@ impl Reply {
 pub(crate) struct ReceivedRequest {
     /// Method, path and query.
     pub(crate) line: String,
+    /// The version that the client has told.
+    pub(crate) version: Option<String>,
     pub(crate) body: Vec<u8>,
     /// The whole body was received.
     pub(crate) complete: bool,
@@ -107,6 +110,9 @@ struct State {
 /// Looks up the answer by `METHOD /v1/path?query`, then without the method, then by the path
 /// of a build's context, whose query is random. Otherwise it answers `{}` to requests for an exec's
 /// stdin, size and signals, and 404 to the rest.
+///
+/// It does not log `/healthz`. It tells its version there, unless it has an answer for
+/// `/v1/openapi.json`.
 pub(crate) struct Server {
     dir: tempfile::TempDir,
     log: Log,
@@ -209,11 +215,21 @@ async fn answer(
     request: Request<Incoming>,
 ) -> Result<Response<UnsyncBoxBody<Bytes, io::Error>>, io::Error> {
     let path = request.uri().to_string();
+    if path == "/healthz" {
+        let mut response = Response::builder();
+        if !state.replies.contains_key("/v1/openapi.json") {
+            response = response.header(VERSION_HEADER, VERSION);
+        }
+        return Ok(response.body(UnsyncBoxBody::default()).unwrap());
+    }
     let line = format!("{} {path}", request.method());
+    let version = request.headers().get(VERSION_HEADER);
+    let version = version.map(|version| version.to_str().unwrap().to_owned());
     let index = {
         let mut log = state.log.lock().unwrap();
         log.push(ReceivedRequest {
             line: line.clone(),
+            version,
             body: Vec::new(),
             complete: false,
         });

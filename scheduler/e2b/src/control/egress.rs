@@ -77,13 +77,8 @@ async fn apply_rules(sandbox: &Sandbox, new: EgressPolicy) -> Result<()> {
         ..EgressChange::default()
     };
     (change.set).retain(|name, _| ["allow", "allow_others", "deny", "headers"].contains(&&**name));
-    let changed = host.ask(calls::change_egress(&sandbox.id, &change)).await;
-    // A host of release 0.4 can only replace all rules.
-    if allow(Code::NotFound, changed)?.is_none() {
-        host.ask(calls::replace_egress(&sandbox.id, &policy))
-            .await?;
-    }
-    Ok(())
+    let changed = host.ask(calls::change_egress(&sandbox.id, &change));
+    changed.await.map(drop)
 }
 
 /// Filters a sandbox, unless the policy only asks for what the sandbox has without rules.

@@ -117,7 +117,7 @@ fn choose_part(request: &HeaderMap, info: &FileInfo, modified: SystemTime) -> Op
     let asked = parse_range_header(find_header(request, "Range")?).ok()?;
     let is_outdated =
         request.contains_key(header::IF_RANGE) && read_date(request, "If-Range") != Some(modified);
-    // Without `metadata`, the sandbox or its host is too old to read from an offset.
+    // Without `metadata`, the sandbox's init is too old to read from an offset.
     if is_outdated || info.metadata.is_none() || asked.len() != 1 {
         return None;
     }

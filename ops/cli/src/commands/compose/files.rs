@@ -55,13 +55,9 @@ pub(super) async fn read_project(
             request.contents.insert(path, text);
         }
         request.variables = select_variables(&request);
-        wanted = match client.ask(&calls::read_compose(&request)).await {
-            Ok(ComposeReading::NeedsFiles { paths }) => paths,
-            Ok(ComposeReading::Complete { project }) => return Ok(*project),
-            Err(f) if f.kind() == Some(ErrorKind::NotFound) => {
-                return Err(f.hint("--compose needs a host of 0.5 or newer"));
-            }
-            Err(f) => return Err(f),
+        wanted = match client.ask(&calls::read_compose(&request)).await? {
+            ComposeReading::NeedsFiles { paths } => paths,
+            ComposeReading::Complete { project } => return Ok(*project),
         };
     }
     Err(Failure::failed("the host keeps asking for further files"))

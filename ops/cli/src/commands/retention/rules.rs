@@ -17,9 +17,6 @@ use crate::human;
 use crate::store::{Store, StoreArgs};
 use crate::ui::{Ui, left, table};
 
-const UNTOLD: &str =
-    "sandboxes or images may expire that this host's release does not list; upgrade the host";
-
 #[derive(Debug, Args)]
 pub(crate) struct SetArgs {
     #[command(flatten)]
@@ -152,9 +149,6 @@ pub(super) async fn set_rule(
     if args.dry_run {
         let preview = store.preview_rule(&request).await?;
         ui.print_result(&preview, || describe_preview(&preview))?;
-        if preview.expiring.is_none() && request.expire.list_whole_times() != [0; 5] {
-            ui.warn(UNTOLD);
-        }
         ui.note("this was a dry run: the rules are unchanged");
         return Ok(());
     }
@@ -225,8 +219,7 @@ pub(super) async fn show_rules(store: &Store, mut all: RuleList, ui: Ui) -> Resu
     all.expiring = listed.as_ref().ok().cloned().flatten();
     print_rules(&all, ui)?;
     match listed {
-        Ok(Some(expiring)) => warn_of_deletions(&expiring, ui),
-        Ok(None) => ui.warn(UNTOLD),
+        Ok(expiring) => warn_of_deletions(&expiring.unwrap_or_default(), ui),
         Err(e) => ui.warn(&format!(
             "cannot tell what the rules let expire: {}",
             e.message

@@ -153,7 +153,7 @@ async def test_forks_wait_for_room_or_name_its_lack(connect, wait):
 async def test_removal_by_labels_tells_of_a_command_that_was_cancelled_without_a_host(connect):
     def answer(word):
         if word != "exec":
-            return 200, [SANDBOX] if word == "sandboxes" else SANDBOX
+            return 200, [SANDBOX | {"labels": {"run": "7"}}] if word == "sandboxes" else SANDBOX
         if host.asked[word] == 1:
             return 200, {"type": "started", "pid": 2, "resumed": False, "replayed": False}
         running.cancel()
@@ -167,6 +167,23 @@ async def test_removal_by_labels_tells_of_a_command_that_was_cancelled_without_a
     masking, removal = host.heads[-2:]
     assert masking.startswith("post /v1/sandboxes/a/mask") and b"changes_lost" in host.bodies[-1]
     assert removal.startswith("delete") and "tidepool-waited" in masking
+
+
+@pytest.mark.parametrize("key", [None, "cleanup"])
+async def test_removal_by_labels_spares_other_sandboxes_if_the_host_lists_all(connect, key):
+    wanted = {"run": "7", "kind": "test"}
+    listed = [
+        {"id": "a", "name": "a", "labels": wanted | {"further": "1"}},
+        {"id": "b", "name": "b", "labels": wanted | {"run": "8"}},
+        {"id": "c", "name": "c", "labels": {"run": "7"}},
+        {"id": "d", "name": "d"},
+    ]
+    host = ScriptedHost(lambda word: (200, listed if word == "sandboxes" else {}))
+    client = await connect(host)
+    assert [info.id for info in await client.list_sandboxes(labels=wanted)] == ["a"]
+    assert [info.id for info in await client.remove_sandboxes(labels=wanted, key=key)] == ["a"]
+    removals = [head.split()[1] for head in host.heads if head.startswith("delete")]
+    assert removals == ["/v1/sandboxes/a?forget=true"]
 
 
 async def test_tunnel_to_a_dead_sandbox_is_not_tried_again(connect):

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Literal, Self
 from urllib.parse import quote
 
-from .api import Api, RoomWait, choose_key
+from .api import Api, Retry, RoomWait, choose_key, read_result
 from .build_context import locate_dockerfile
 from .builds import build_for_service, build_image
-from .changes import Change
+from .changes import REPLAYED_HEADER, Change
 from .commands import format_env
 from .egress import EgressPolicy, SecretInfo
 from .endpoints import find_endpoints
@@ -418,9 +418,17 @@ class AsyncClient:
         self, labels: Mapping[str, str], key: str | None = None
     ) -> list[Json]:
         query = [("label", f"{name}={value}") for name, value in labels.items()]
+        wanted = {(name, str(value)) for name, value in labels.items()}
+        # At the plain route, a host of 0.8 ignores labels, and would record all under the key.
         route = "strict/sandboxes" if query else "sandboxes"
-        listed = await self._api.call("GET", route, params=query, change=Change(key, sorted(query)))
-        return list(listed)
+        retry, change = Retry(self._api, ""), Change(key, sorted(query))
+        while True:
+            async with retry, self._api.open("GET", route, params=query, change=change) as response:
+                listed: list[Json] = await read_result(response)
+                # A replay has only the ids and names that the first call has found.
+                if response.headers.get(REPLAYED_HEADER) == "true":
+                    return listed
+                return [one for one in listed if wanted <= one.get("labels", {}).items()]
 
     async def remove_sandboxes(
         self, *, labels: Mapping[str, str], keep_checkpoints: bool = False, key: str | None = None

@@ -18,7 +18,7 @@ from tidepool import (
 )
 from tidepool.adapters import masks
 from tidepool.ports import PortForwarder
-from tidepool.releases import OLDEST_HOST
+from tidepool.version import OLDEST_HOST
 
 HANGS = None
 SANDBOX = {"id": "a", "name": "a"}

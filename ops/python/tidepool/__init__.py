@@ -8,9 +8,6 @@ Layers, from the top: `adapters`, `sync`, `client`, `builds`, `sandbox`, `volume
 then `watchdog`, `hosts`, `orphans` and `endpoints`. `sync` runs the async logic on a thread.
 """
 
-# It comes first, since `releases` imports it.
-__version__ = "0.9.0"
-
 from .client import AsyncClient
 from .commands import AsyncCommand
 from .egress import AsyncEgress, EgressPolicy, SecretInfo, TransactionInfo, WriteInfo
@@ -50,6 +47,7 @@ from .records import (
 )
 from .sandbox import AsyncSandbox
 from .sync import Client, Command, Egress, Files, Sandbox, Volume
+from .version import __version__ as __version__
 from .volumes import AsyncVolume, VolumeEntry, VolumeInfo
 
 __all__ = [

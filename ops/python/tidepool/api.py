@@ -23,7 +23,7 @@ from .holdups import Holdups, is_awaited
 from .hosts import Hosts
 from .orphans import Orphans
 from .owners import KnownOwners
-from .releases import VERSION_HEADER, check_host_version
+from .version import VERSION_HEADER, check_host_version
 from .watchdog import PROBE_TIME_S, QUIET_TIME_S, SilentHostError, Watchdog, WatchedBody
 
 TRANSIENT_ERRORS = (httpx.TransportError, ssl.SSLError, UnavailableError)

@@ -14,8 +14,8 @@ from pathlib import Path
 import httpx
 
 from .errors import InvalidError
-from .releases import OWN_VERSION
 from .tokens import check_token, trust_authority
+from .version import OWN_VERSION
 
 DEFAULT_SOCKET = "/run/tidepool/host.sock"
 DEFAULT_IDENTITY = "/etc/tidepool/user"

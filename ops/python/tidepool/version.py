@@ -1,10 +1,12 @@
-"""The rule for which hosts this client works with, as in `proto/src/release.rs`.
+"""The client's version, and the rule for which hosts it works with.
 
+The rule is that of `proto/src/release.rs`.
 `endpoints.py` tells the client's version, and `api.py` checks that of each host.
 """
 
-from . import __version__
 from .errors import TidepoolError
+
+__version__ = "0.9.0"
 
 VERSION_HEADER = "tidepool-version"
 OWN_VERSION = {VERSION_HEADER: __version__}

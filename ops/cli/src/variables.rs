@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use tidepool_basics::text_file::read_text_file;
+use tidepool_basics::text_file::{check_line_ends, read_text_file};
 
 use crate::failure::Failure;
 
@@ -13,7 +13,8 @@ pub(crate) fn collect_variables(
 ) -> Result<Vec<String>, Failure> {
     let mut all = Vec::new();
     for path in files {
-        let text = read_text_file(path).map_err(|e| e.to_string());
+        let text = read_text_file(path).and_then(check_line_ends);
+        let text = text.map_err(|e| e.to_string());
         let parsed = text.and_then(|text| parse_lines(&text, read_own_variable));
         let fail = |why| Failure::usage(format!("--env-file {}: {why}", path.display()));
         all.extend(parsed.map_err(fail)?);

@@ -39,6 +39,13 @@ async def test_build_refuses_an_unreadable_file(lone_client, tmp_path, name, enc
         await lone_client.build_image("app", tmp_path)
 
 
+async def test_build_refuses_lines_that_end_in_cr_alone(lone_client, tmp_path):
+    (tmp_path / "Dockerfile").write_text("FROM scratch\n")
+    (tmp_path / ".dockerignore").write_bytes(b"# Keys.\rkey\r")
+    with pytest.raises(InvalidError, match=r"/\.dockerignore end in CR alone"):
+        await lone_client.build_image("app", tmp_path)
+
+
 @pytest.mark.parametrize("encoding", UNREADABLE)
 async def test_project_refuses_an_unreadable_file(lone_client, tmp_path, encoding):
     (tmp_path / "compose.yaml").write_text("# é" if encoding == "latin-1" else "a: b", encoding)

@@ -12,7 +12,7 @@ from pathlib import Path, PurePosixPath
 from typing import IO, NamedTuple
 
 from .errors import InvalidError
-from .text_files import read_text
+from .text_files import read_build_file
 
 log = logging.getLogger("tidepool")
 
@@ -98,7 +98,8 @@ def list_wanted(context: Path, rules: IgnoreRules) -> list[PurePosixPath]:
 
 def pack_context(context: Path, dockerfile: Path, archive: IO[bytes]) -> None:
     candidates = [Path(f"{dockerfile}.dockerignore"), context / ".dockerignore"]
-    rules = IgnoreRules(next((read_text(path) for path in candidates if path.exists()), ""))
+    texts = (read_build_file(path) for path in candidates if path.exists())
+    rules = IgnoreRules(next(texts, ""))
     with tarfile.open(fileobj=archive, mode="w", format=tarfile.GNU_FORMAT) as tar:
         for name in list_wanted(context, rules):
             path = context / name

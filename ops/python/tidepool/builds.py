@@ -12,7 +12,7 @@ from .changes import Change
 from .errors import BuildError, parse_error
 from .files import read_chunks
 from .records import ImageInfo, Json, parse_record
-from .text_files import read_text
+from .text_files import read_build_file
 
 MAX_QUOTED = 2000
 
@@ -26,7 +26,7 @@ async def build_image(
     own_key: str | None = None,
 ) -> ImageInfo:
     """Builds an image. If its host dies, another one goes on from the cached steps."""
-    request = request | {"dockerfile": request.get("dockerfile") or read_text(dockerfile)}
+    request = request | {"dockerfile": request.get("dockerfile") or read_build_file(dockerfile)}
     with tempfile.TemporaryFile() as archive:
         await asyncio.to_thread(pack_context, context, dockerfile, archive)
         retry = Retry(api, "")

@@ -20,3 +20,11 @@ def read_text(path: Path, max_bytes: int | None = None) -> str:
     if "\0" in text:
         raise refusal
     return text
+
+
+def read_build_file(path: Path) -> str:
+    """Also refuses lines that end in CR alone, which Docker's formats would take for one line."""
+    text = read_text(path)
+    if "\r" in text.rstrip() and "\n" not in text.rstrip():
+        raise InvalidError(f"the lines of {path} end in CR alone; save it with LF or CRLF")
+    return text

@@ -56,6 +56,16 @@ fn env_file_has_the_quotes_and_variables_of_compose() {
 }
 
 #[test]
+fn env_file_whose_lines_end_in_cr_alone_is_refused_by_name() {
+    for format in ["", ", format: raw"] {
+        let service = write_service(&format!("env_file: [{{path: a.env{format}}}]"));
+        let files = [("compose.yaml", &*service), ("a.env", "# top\rA=1\r")];
+        let error = read_with(&files, |_| {}).unwrap_err().to_string();
+        assert!(error.contains("a.env: its lines end in CR"), "{error}");
+    }
+}
+
+#[test]
 fn plain_values_are_printed_as_compose_prints_them() {
     let cases = [
         ("1.10", "1.1"),

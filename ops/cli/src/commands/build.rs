@@ -146,10 +146,12 @@ fn locate_dockerfile(context: &Path) -> PathBuf {
 }
 
 fn read_text(path: &Path) -> io::Result<String> {
-    if path == Path::new("-") {
-        return text_file::read_text(io::stdin(), u64::MAX);
-    }
-    text_file::read_text(std::fs::File::open(path)?, u64::MAX)
+    let text = if path == Path::new("-") {
+        text_file::read_text(io::stdin(), u64::MAX)
+    } else {
+        text_file::read_text(std::fs::File::open(path)?, u64::MAX)
+    };
+    text.and_then(text_file::check_line_ends)
 }
 
 pub(super) fn describe_unreadable(path: &Path, e: &io::Error) -> Failure {

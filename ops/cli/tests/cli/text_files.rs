@@ -79,3 +79,15 @@ fn unreadable_file_is_refused_by_name_before_any_change() {
         }
     }
 }
+
+#[test]
+fn file_whose_lines_end_in_cr_alone_is_refused_by_name() {
+    for (line, name) in [
+        ("image build app .", ".dockerignore"),
+        ("sandbox create a app --env-file vars", "vars"),
+    ] {
+        let (_, run) = run_with_file(line, name, b"# top\rA=1\r");
+        let is_named = run.stderr.contains(&format!("{name}: its lines end in CR"));
+        assert!(run.code != 0 && is_named, "{line}: {run:?}");
+    }
+}

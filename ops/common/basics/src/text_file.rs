@@ -31,6 +31,15 @@ pub fn read_text_file(path: &Path) -> io::Result<String> {
     read_text(std::fs::File::open(path)?, MAX_FILE_BYTES)
 }
 
+/// Refuses a text whose lines end in CR alone, which Docker's formats would take for one line.
+pub fn check_line_ends(text: String) -> io::Result<String> {
+    if text.trim_end().contains('\r') && !text.trim_end().contains('\n') {
+        let why = "its lines end in CR alone; save it with LF or CRLF";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    }
+    Ok(text)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,6 +8,7 @@ use crate::input::Variables;
 /// Adds the variables of a file to `out`. In its values, those of `outer` win over those of `out`.
 pub(crate) fn parse_env_file(text: &str, outer: Expander<'_>, out: &mut Variables) -> Result<()> {
     outer.budget.spend(text.len() + NODE_BYTES)?;
+    check_line_ends(text)?;
     let mut rest = text.trim_start();
     while !rest.is_empty() {
         let line = || {
@@ -25,6 +26,7 @@ pub(crate) fn parse_env_file(text: &str, outer: Expander<'_>, out: &mut Variable
 /// The format `raw`, which knows neither quotes nor variables.
 pub(crate) fn parse_raw_file(text: &str, outer: Expander<'_>, out: &mut Variables) -> Result<()> {
     outer.budget.spend(text.len() + NODE_BYTES)?;
+    check_line_ends(text)?;
     for line in text.lines().map(str::trim_start) {
         let (name, value) = match line.split_once('=') {
             _ if line.is_empty() || line.starts_with('#') => continue,
@@ -36,6 +38,14 @@ pub(crate) fn parse_raw_file(text: &str, outer: Expander<'_>, out: &mut Variable
         }
         outer.budget.spend(value.map_or(0, str::len) + NODE_BYTES)?;
         out.extend(value.map(|value| (name.into(), value.into())));
+    }
+    Ok(())
+}
+
+/// Both formats would take such a file for one line.
+fn check_line_ends(text: &str) -> Result<()> {
+    if text.trim_end().contains('\r') && !text.trim_end().contains('\n') {
+        return invalid("its lines end in CR alone; save it with LF or CRLF");
     }
     Ok(())
 }

@@ -146,10 +146,10 @@ class Paths(unittest.TestCase):
     def test_code_selects_the_subject_that_tests_it(self):
         subjects = read_table().subjects
         for file, names in {
-            "scheduler/host/src/agent/mod.rs": {"agents", "egress"},
+            "scheduler/host-base/src/agent/mod.rs": {"agents", "egress"},
             "scheduler/model-proxy/src/lib.rs": {"agents", "egress"},
             "scheduler/host/src/backup/mod.rs": {"clusters"},
-            "scheduler/host/src/volumes/mod.rs": {"store"},
+            "scheduler/host-base/src/volumes/mod.rs": {"store"},
             "cluster-tests/tests/microvms.rs": {"microvms"},
             "Cargo.lock": {subject.name for subject in subjects if subject.tests},
         }.items():

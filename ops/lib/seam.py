@@ -70,7 +70,7 @@ KIND = r"(?:groups?|microVMs?|kind of sandbox)"
 # A text that blames a kind, or an error that follows at once from a question about the kind.
 REFUSAL_BY_KIND = (
     rf'"[^"\n]*\b(?:{KIND} (?:cannot|can have neither)|is (?:a|no) {KIND}|cannot run in a {KIND})\b'
-    r"|\bif [^{;]*(?:\.group\b|\bis_container\(|\bIsolation::|\bis_of_vms\(|\bneeds::GROUPS)"
+    r"|\bif [^{;]*(?:\.group\b|\bis_container\(|\bIsolation::|\bis_of_vms\()"
     r"[^{;]*\{\s*(?:let text =[^;]*;\s*)?return (?:Err\(HostError::invalid|invalid\()"
 )
 
@@ -166,18 +166,22 @@ def check_abilities(root: Path) -> list[str]:
     ]
 
 
-def check_sources(root: Path, shared: str, find_leaks: Callable[[str, str], Leaks]) -> list[str]:
-    if not (root / shared).is_dir():
-        return [f"{root} has no {shared}: name the sources of the host and of the runtime"]
+def check_sources(
+    roots: list[Path], shared: str, find_leaks: Callable[[str, str], Leaks]
+) -> list[str]:
+    if not (roots[0] / shared).is_dir():
+        return [f"{roots[0]} has no {shared}: name the sources of the host and of the runtime"]
     return [
         f"{path}:{line}: `{name}` belongs to a back end that this file must not know; use {shared}"
+        for root in roots
         for path in sorted(root.rglob("*.rs"))
         for line, name in find_leaks(str(path.relative_to(root)), path.read_text())
     ]
 
 
 if __name__ == "__main__":
-    leaks = check_sources(Path(sys.argv[1]), "backend/", find_host_leaks)
-    leaks += check_sources(Path(sys.argv[2]), "resources/", find_runtime_leaks)
-    leaks += [*check_abilities(Path(sys.argv[1])), *check_abilities(Path(sys.argv[2]))]
+    base, runtime, host = map(Path, sys.argv[1:])
+    leaks = check_sources([base, host], "backend/", find_host_leaks)
+    leaks += check_sources([runtime], "resources/", find_runtime_leaks)
+    leaks += [leak for root in (base, runtime, host) for leak in check_abilities(root)]
     sys.exit("\n".join(leaks) or None)

@@ -71,7 +71,7 @@ method of `delay`:
     creation of the sandbox.
   - The turn has an idempotency key, and runs five times on each host.
   - On a busy machine, a larger `--delay-ms` gives steadier figures.
-  - With `--logs` and `RUST_LOG=tidepool_store_client=trace,tidepool_host::store=trace`, a host
+  - With `--logs` and `RUST_LOG=tidepool_store_client=trace,tidepool_host_base::store=trace`, a host
     logs its requests to the store.
 
 method of `ready`:

@@ -32,7 +32,7 @@ use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 
 use serde_json::Value;
-use tidepool_cluster_tests::counter::{ask_counter, start_counter};
+use tidepool_cluster_tests::counter::ask_counter;
 use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{TestHost, wait_until};

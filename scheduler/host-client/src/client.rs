@@ -19,6 +19,7 @@ use tidepool_proto::api::{Event, Progress};
 use tidepool_proto::release::{VERSION, VERSION_HEADER};
 use tidepool_proto::teams::Token;
 use tidepool_startup::address::Address;
+use tidepool_thread_safe::ThreadSafe;
 
 use crate::call::{Call, Route};
 use crate::calls;
@@ -62,7 +63,7 @@ type PendingResponse<'a> = BoxFuture<'a, Result<Response<Incoming>>>;
 
 /// A client of one or more daemons, each of which can answer for every sandbox. Clones share the
 /// choice among them.
-#[derive(Clone)]
+#[derive(Clone, ThreadSafe)]
 pub struct HostClient {
     /// The named daemons, and then the spare ones.
     endpoints: Arc<[Endpoint]>,

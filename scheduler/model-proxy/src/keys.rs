@@ -66,7 +66,8 @@ fn read_key_file(path: &Path) -> Result<ApiKey, SettingError> {
         cause,
     })?;
     // A file that was cut must stay too long.
-    let decoded = tidepool_outbound::decode_text(&text).filter(|_| text.len() <= MAX_KEY_BYTES);
+    let decoded =
+        tidepool_basics::text_file::decode_text(&text).filter(|_| text.len() <= MAX_KEY_BYTES);
     let text = decoded.map_or(text, String::into_bytes);
     ApiKey::parse(&text, &path.display().to_string())
 }

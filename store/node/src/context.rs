@@ -14,6 +14,7 @@ use tidepool_store_client::event_queue::{EventQueue, NewEvent};
 use tidepool_store_raft::Members as _;
 use tidepool_store_state_machine::leases::Leases;
 use tidepool_store_state_machine::{Command, GcState, KvRead, ReadError, Reply, ShardStats, keys};
+use tidepool_thread_safe::ThreadSafe;
 
 use crate::clock::Clock;
 use crate::cluster_time::ClusterTime;
@@ -36,6 +37,7 @@ use crate::storage::sandbox_changes::SandboxChanges;
 use crate::storage::sandbox_counts::SandboxCounts;
 use crate::storage::shard_map::SharedShardMap;
 
+#[derive(ThreadSafe)]
 pub(crate) struct NodeContext {
     pub(crate) cluster_id: String,
     pub(crate) node_id: NodeId,

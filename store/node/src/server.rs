@@ -237,7 +237,7 @@ impl Server {
         if caller.role == Role::Join && len > frame::HEAD {
             return Err(WireError::TooMany {
                 items: "bytes in a request to join",
-                len: len,
+                len,
                 limit: frame::HEAD,
             }
             .into());

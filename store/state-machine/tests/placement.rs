@@ -425,7 +425,7 @@ fn only_a_host_that_falls_silent_during_a_recovery_gets_more_time() {
         living.for_each(|number| leader.report(number, build_load(0, 0)));
         for command in plan(&leader.fleet, &mut leader.leases, leader.now) {
             if let Op::LoseHost(lost) = command {
-                leader.fleet.hosts[decode_id(&lost.host)].state = lost.state;
+                leader.fleet.hosts[decode_id(&lost.host)].state = HostState::Lost.code();
                 lost_at_s[decode_id(&lost.host)] = Some(second);
             }
         }

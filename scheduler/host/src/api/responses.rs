@@ -13,7 +13,6 @@ use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use tidepool_basics::tasks;
 use tidepool_host_client::MAX_DOCUMENT;
-use tidepool_proto::ErrorReason;
 use tidepool_proto::api::{EmptyResult, Event};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -31,26 +30,6 @@ const MAX_CREATION: usize =
     MAX_REQUEST + tidepool_proto::api::groups::MAX_GROUP_ARCHIVE_BYTES / 3 * 4;
 /// The most bytes of a rejection that its error quotes.
 const MAX_REJECTION: usize = 1024;
-
-impl IntoResponse for HostError {
-    fn into_response(self) -> Response {
-        let status = StatusCode::from_u16(self.kind.http_status())
-            .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let error = Json(self.to_api());
-        match self.reason {
-            Some(ErrorReason::Unauthenticated) => (
-                StatusCode::UNAUTHORIZED,
-                [(header::WWW_AUTHENTICATE, "Bearer")],
-                error,
-            )
-                .into_response(),
-            Some(ErrorReason::RateLimited) => {
-                (StatusCode::TOO_MANY_REQUESTS, error).into_response()
-            }
-            _ => (status, error).into_response(),
-        }
-    }
-}
 
 /// Reads the body of a request, up to the limit of its route.
 pub(super) async fn read_body(body: Body, route: &str) -> Result<Bytes, (StatusCode, HostError)> {

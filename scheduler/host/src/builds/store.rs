@@ -26,12 +26,6 @@ use crate::store::transfer::PIN_AGAIN;
 
 type BuildResult<T> = Result<T, BuildError>;
 
-impl From<HostError> for BuildError {
-    fn from(e: HostError) -> Self {
-        e.to_api().into()
-    }
-}
-
 pub(super) struct HostBuildStore<'a> {
     host: &'a Host,
     cache: Cache<'a>,

@@ -4,10 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::extract::rejection::PathRejection;
-use axum::extract::{FromRequestParts, Path, Query, Request, State};
-use axum::http::request::Parts;
-use axum::http::{HeaderName, Method};
+use axum::extract::{Path, Query, Request, State};
+use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use tidepool_proto::api::RemoveQuery;
@@ -18,7 +16,7 @@ use crate::cluster::held_requests::{Arrival, HeldRequest, has_pending_report, wa
 use crate::error::Result;
 use crate::host::Host;
 use crate::host::locator::{Location, RemoteSandbox};
-use crate::host::sandbox_ref::SandboxRef;
+use crate::host::sandbox_ref::{BOUND_ID, SandboxRef};
 use crate::membership::Membership;
 use crate::membership::peers::{FORWARDED, PeerConnection};
 
@@ -30,29 +28,6 @@ const RETRY: Duration = Duration::from_millis(50);
 const RESTART_POLL: Duration = Duration::from_millis(200);
 /// A host that has not taken a connection by then may hang, and may soon lose its sandbox.
 const CONNECT_PATIENCE: Duration = Duration::from_millis(200);
-/// The id to which the forwarding host has bound the name in the path.
-const BOUND_ID: HeaderName = HeaderName::from_static("tidepool-bound-id");
-
-/// All middleware and the handler of a request share one reference to the sandbox in its path.
-impl<S: Send + Sync> FromRequestParts<S> for SandboxRef {
-    type Rejection = PathRejection;
-
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, PathRejection> {
-        if let Some(shared) = parts.extensions.get::<Self>() {
-            return Ok(shared.clone());
-        }
-        let Path(path) = Path::<HashMap<String, String>>::from_request_parts(parts, state).await?;
-        let which = Self::new(path.get("sandbox").map_or("", String::as_str));
-        // The access check takes `FORWARDED` from a team's member, who must not choose any id.
-        let bound = parts.headers.remove(BOUND_ID);
-        let bound = bound.filter(|_| parts.headers.contains_key(FORWARDED));
-        if let Some(id) = bound.and_then(|id| id.to_str().ok()?.parse().ok()) {
-            which.bind(id);
-        }
-        parts.extensions.insert(which.clone());
-        Ok(which)
-    }
-}
 
 /// Keeps the other host from resolving the name of a request again.
 fn bind_request(mut request: Request, remote: &RemoteSandbox) -> Request {

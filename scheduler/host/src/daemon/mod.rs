@@ -32,6 +32,7 @@ use tidepool_proto::api::health::Condition;
 use tidepool_proto::api::*;
 use tidepool_store_client::Client;
 use tidepool_store_node::Node;
+use tidepool_thread_safe::ThreadSafe;
 
 use self::health::HealthMonitor;
 use self::stop::Stop;
@@ -49,6 +50,7 @@ use crate::operations::reboot;
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(30);
 
 /// A running [`Host`], with the store node that lives in the same process.
+#[derive(ThreadSafe)]
 pub struct Daemon {
     pub host: Arc<Host>,
     pub(crate) backups: Arc<Backups>,

@@ -1,5 +1,7 @@
 //! The life of a container: create, start, freeze, find and destroy it.
 
+use tidepool_thread_safe::ThreadSafe;
+
 use super::call_filters::{CallFilters, CompiledFilter, check_init};
 use super::cgroup_view;
 use super::device_rules::DeviceRules;
@@ -82,7 +84,7 @@ impl Capabilities {
 }
 
 /// Runs sandboxes as containers, with runc and CRIU. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, ThreadSafe)]
 pub struct Containers {
     pub(super) resources: Resources,
     pub(super) runc: Runc,

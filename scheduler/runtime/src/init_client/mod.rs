@@ -9,6 +9,8 @@ pub(crate) mod setup;
 
 pub use job::{Finished, Job, JobControl, JobEvent};
 
+use tidepool_thread_safe::ThreadSafe;
+
 use crate::error::{Result, SandboxError, blocking};
 use connection::{Address, Connection, init_error, send_signal};
 use std::sync::Arc;
@@ -23,7 +25,7 @@ use tokio::net::TcpStream;
 pub type JobRequest = SpawnRequest;
 
 /// A client of the init of one sandbox. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, ThreadSafe)]
 pub struct InitClient {
     address: Arc<Address>,
     /// Work of the host before each job starts. It may block.

@@ -1,5 +1,7 @@
 //! Starts and finds microVMs. [`Resources`] lists, kills and destroys them.
 
+use tidepool_thread_safe::ThreadSafe;
+
 use super::hardware::VmOrder;
 use super::{Note, Vm};
 use crate::config::{SandboxName, SandboxSpec};
@@ -14,7 +16,7 @@ use crate::shortcuts::Shortcut;
 const MAX_THREADS: u32 = 256;
 
 /// Runs sandboxes as microVMs, with QEMU. Cheap to clone.
-#[derive(Clone)]
+#[derive(Clone, ThreadSafe)]
 pub struct Vms {
     resources: Resources,
 }

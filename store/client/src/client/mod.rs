@@ -22,6 +22,7 @@ mod upload;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use tidepool_thread_safe::ThreadSafe;
 use tokio::time::Instant;
 
 use crate::config::ClientConfig;
@@ -30,7 +31,7 @@ use crate::routing::Router;
 use crate::routing::own_node::OwnNode;
 
 /// A client of a store. Clones share its connections.
-#[derive(Clone)]
+#[derive(Clone, ThreadSafe)]
 pub struct Client {
     router: Arc<Router>,
     sessions: Arc<sessions::OpenSessions>,

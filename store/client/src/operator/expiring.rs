@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::UNIX_EPOCH;
 
+use tidepool_proto::ErrorKind;
 use tidepool_proto::api::retention::{ExpiryPreview, RuleList, RuleQuery};
 use tidepool_proto::api::space::UsageKind;
 use tidepool_proto::api::unqualify_image_name;

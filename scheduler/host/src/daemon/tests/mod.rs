@@ -3,6 +3,7 @@
 
 mod expiry;
 mod keys;
+mod memory_backend;
 mod placement;
 mod quotas;
 mod refusals;

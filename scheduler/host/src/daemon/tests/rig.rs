@@ -14,8 +14,8 @@ use tidepool_proto::api::{ApiError, ExecEvent, ExecRequest, SandboxInfo, TurnInf
 use tidepool_runtime::{Resources, RuntimeConfig, Shortcut, Shortcuts};
 use tokio::runtime::Runtime;
 
+use super::memory_backend::MemoryBackend;
 use crate::backend::backends::Backends;
-use crate::backend::memory::MemoryBackend;
 use crate::config::Config;
 use crate::daemon::Daemon;
 use crate::daemon::expiry::Watcher;

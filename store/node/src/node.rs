@@ -38,7 +38,7 @@ use crate::membership::identity::Identity;
 use crate::membership::issued::{self, CertificateOrder};
 use crate::membership::member::{self, NodeProfile};
 use crate::membership::pki::Pki;
-use crate::membership::releases::{ReleaseGate, wait_for_old_majority};
+use crate::membership::releases::ReleaseGate;
 use crate::membership::renewal::{HostIssuer, Renewal, peer_tls_config};
 use crate::membership::{cluster, discovery, features, join, removal, supervisor};
 use crate::monitor::NodeMonitor;
@@ -305,9 +305,19 @@ impl Node {
                 Err(_) => "the driver's thread ended".to_owned(),
             }
         };
+        let list_voters = || {
+            let mut statuses = self.context.driver.statuses().into_iter();
+            let meta = statuses.find(|status| status.group == GroupId::META);
+            let mut voters = meta.map(|meta| meta.describe().voters).unwrap_or_default();
+            if voters.is_empty() {
+                // This node has just joined.
+                voters.extend(self.context.seeds.iter().map(|node| node.id));
+            }
+            voters
+        };
         let why = tokio::select! {
             why = of_driver => why,
-            why = wait_for_old_majority(&self.context) => why,
+            why = self.context.release_gate.wait_for_old_majority(list_voters) => why,
         };
         StoreError::Stopped(why)
     }

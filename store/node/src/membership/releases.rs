@@ -6,12 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tidepool_proto::NodeId;
 use tidepool_proto::features::{LAST_USE, check_version};
 use tidepool_proto::release::Release;
-use tidepool_proto::{GroupId, NodeId};
 use tokio::sync::watch;
 
-use crate::context::NodeContext;
 use crate::storage::agreed_features::AgreedFeatures;
 
 const REMEDY: &str =
@@ -61,25 +60,19 @@ impl ReleaseGate {
         }
         Err(why.to_string())
     }
-}
 
-/// Waits until old members leave this node no majority, and returns the message for the operator.
-pub(crate) async fn wait_for_old_majority(context: &NodeContext) -> String {
-    let mut changes = context.release_gate.refused.subscribe();
-    loop {
-        let mut statuses = context.driver.statuses().into_iter();
-        let meta = statuses.find(|status| status.group == GroupId::META);
-        let mut voters = meta.map(|meta| meta.describe().voters).unwrap_or_default();
-        if voters.is_empty() {
-            // This node has just joined.
-            voters.extend(context.seeds.iter().map(|node| node.id));
+    /// Waits until old members leave this node no majority among the voters of the meta group.
+    /// Returns the message for the operator.
+    pub(crate) async fn wait_for_old_majority(&self, list_voters: impl Fn() -> Vec<u64>) -> String {
+        let mut changes = self.refused.subscribe();
+        loop {
+            let voters = list_voters();
+            if let Some(reason) = find_reason_to_exit(&changes.borrow_and_update(), &voters) {
+                return reason;
+            }
+            // This gate keeps the sender alive.
+            let _ = changes.changed().await;
         }
-        let reason = find_reason_to_exit(&changes.borrow_and_update(), &voters);
-        if let Some(reason) = reason {
-            return reason;
-        }
-        // The context keeps the sender alive.
-        let _ = changes.changed().await;
     }
 }
 

@@ -14,7 +14,6 @@ use crate::config::Network;
 use crate::error::{Context, Result, SandboxError, blocking};
 use crate::link_range::{AddressPair, GATEWAY, INNER, LINK_PREFIX, LinkRange};
 use crate::resources::claims;
-use crate::resources::id_range::IdRange;
 use crate::resources::record::Record;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -60,16 +59,10 @@ impl Route {
             .unwrap_or_default()
             .to_string_lossy();
         let id = sandbox.trim_start_matches("tp-");
-        // A running sandbox of the release without id ranges keeps its private networks.
-        let network = if record.ids == IdRange::of_host() {
-            Network::PrivateNat
-        } else {
-            record.network
-        };
         Self {
             router_path: record.netns.with_file_name(format!("{sandbox}-r")),
             link: format!("{LINK_PREFIX}{id}"),
-            network,
+            network: record.network,
             owner: record.netns.clone(),
             is_of_vm: record.is_vm,
         }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use tidepool_proto::ErrorKind;
 use tidepool_proto::api::events::{EventPage, LoggedEvent, OWN_ACTOR};
 use tidepool_proto::events::{EventBatch, MAX_PAGE, NumberedEvent, ReadEvents, StoredEvent};
 use tidepool_proto::sealed::SealedRecord;
@@ -99,7 +98,7 @@ async fn read_forward(store: &Store, mut range: ReadEvents, after: u64) -> Resul
     };
     loop {
         range.after = Some(page.next_after);
-        let batch = read_batch(store, &range).await?;
+        let batch = store.client.read_events(range.clone()).await?;
         if page.next_after > batch.last {
             return Err(HostError::invalid(format!(
                 "the event log ends at {}, so nothing can follow {after}; that number may be from \
@@ -123,7 +122,7 @@ async fn read_forward(store: &Store, mut range: ReadEvents, after: u64) -> Resul
 async fn read_backward(store: &Store, mut range: ReadEvents) -> Result<EventPage> {
     let mut page = EventPage::default();
     loop {
-        let batch = read_batch(store, &range).await?;
+        let batch = store.client.read_events(range.clone()).await?;
         page.next_after = page.next_after.max(find_end(&range, &batch));
         page.next_before = (batch.next > 0).then(|| batch.next + 1);
         range.before = batch.next + 1;
@@ -134,15 +133,6 @@ async fn read_backward(store: &Store, mut range: ReadEvents) -> Result<EventPage
             return Ok(page);
         }
     }
-}
-
-async fn read_batch(store: &Store, range: &ReadEvents) -> Result<EventBatch> {
-    let batch = store.client.read_events(range.clone()).await;
-    batch.map_err(|e| match e.kind() {
-        // The request is checked, so the node does not know the operation.
-        ErrorKind::Invalid => HostError::conflict(format!("the store has no event log yet: {e}")),
-        _ => e.into(),
-    })
 }
 
 /// An event that cannot be opened keeps its place, so that it hides no other one.

@@ -1,7 +1,5 @@
 //! Notes the stored machine that a guest equals, or differs from only by the ranges that are marked
 //! as written. With this note, the next daemon goes on with incremental snapshots.
-//!
-//! Both facts share one note, since a daemon of 0.4 empties that note before it takes any range.
 
 use tidepool_proto::TreeId;
 use tidepool_runtime::vm::{Note, Vm};

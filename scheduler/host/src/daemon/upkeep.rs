@@ -22,7 +22,7 @@ const NAMES_REPEAT: Duration = Duration::from_secs(60);
 const LONGEST_PAUSED_CHECK: Duration = Duration::from_secs(30);
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
 const MARKS_AT_A_TIME: usize = 64;
-/// The pause after a failed mark, as while the store lacks the feature.
+/// The pause after a failed mark.
 const MARK_RETRY: Duration = Duration::from_secs(10);
 /// A host keeps a sandbox that it does not hold for one to two such times after its last request.
 const FORGET_INTERVAL: Duration = Duration::from_secs(60);

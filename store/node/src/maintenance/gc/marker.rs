@@ -196,13 +196,10 @@ impl<'a> Marker<'a> {
     /// are pending again.
     fn mark_chunks(&mut self, read: ReadLinks) {
         self.pending.extend(&read.names[read.first.len()..]);
-        self.tally.is_incomplete |= read.lens.len() < read.first.len();
-        let mut lens = read.lens.into_iter();
-        for (name, links) in read.first {
-            let len = u64::from(lens.next().unwrap_or(0));
+        for ((name, links), len) in read.first.into_iter().zip(read.lens) {
             // A missing chunk is marked too: an upload may be bringing it back.
             if self.marks.insert(&name) {
-                self.marked_bytes += len;
+                self.marked_bytes += u64::from(len);
             }
             self.missing += u64::from(links.is_none());
             if let Some(links) = links.filter(|links| !links.is_empty()) {

@@ -64,7 +64,7 @@ pub(crate) async fn query_links(
     Ok(query_links_and_lens(context, group, names).await?.0)
 }
 
-/// As [`query_links`], with the lengths of the bodies.
+/// As [`query_links`], with exactly one length for each chunk.
 pub(super) async fn query_links_and_lens(
     context: &Arc<NodeContext>,
     group: GroupId,
@@ -80,7 +80,8 @@ pub(super) async fn query_links_and_lens(
     };
     let (counts, _) = page.counts.as_chunks::<4>();
     let (mut links, _) = page.links.as_chunks::<32>();
-    if counts.is_empty() || counts.len() > names.len() {
+    let (lens, _) = page.lens.as_chunks::<4>();
+    if counts.is_empty() || counts.len() > names.len() || lens.len() != counts.len() {
         return Err(unexpected());
     }
     let mut chunks = Vec::with_capacity(counts.len());
@@ -94,7 +95,6 @@ pub(super) async fn query_links_and_lens(
             own.map(|own| own.iter().map(|n| ChunkName(*n)).collect()),
         ));
     }
-    let (lens, _) = page.lens.as_chunks::<4>();
     Ok((
         chunks,
         lens.iter().map(|len| u32::from_le_bytes(*len)).collect(),

@@ -69,7 +69,7 @@ impl Owner {
 #[derive(Default)]
 pub(super) struct Tally {
     bytes: BTreeMap<Owner, u64>,
-    /// A node of another release has not named an owner or a length.
+    /// A node of a later release has named an unknown kind of owner.
     pub(super) is_incomplete: bool,
 }
 

@@ -205,7 +205,7 @@ impl Store {
         match self {
             Self::Host(host) => host.ask(&calls::show_space()).await,
             Self::Direct(store) => Ok(SpaceReport {
-                store: gc::read_usage(store).await?,
+                store: store.read_usage().await?,
                 hosts: Vec::new(),
             }),
         }

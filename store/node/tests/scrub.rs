@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tidepool_proto::ChunkName;
+use tidepool_proto::{ChunkName, NodeId};
 use tidepool_store_client::Client;
 use tidepool_store_node::bodies::BodyStore;
 use tidepool_store_node::db::Db;
@@ -37,10 +37,13 @@ impl PeerBodies for Copies {
 
 /// Runs one pass without a grace period: it deletes every orphan that an earlier pass saw.
 async fn scrub(client: &Client) -> ScrubReport {
-    client.scrub_start(1 << 30, Some(0)).await.unwrap();
+    client
+        .scrub_start_on(NodeId(1), 1 << 30, Some(0))
+        .await
+        .unwrap();
     loop {
         let report: ScrubReport =
-            serde_json::from_slice(&client.scrub_status().await.unwrap()).unwrap();
+            serde_json::from_slice(&client.scrub_status_of(NodeId(1)).await.unwrap()).unwrap();
         if !report.running {
             return report;
         }

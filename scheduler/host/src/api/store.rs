@@ -146,7 +146,7 @@ async fn start_scrub(
 )]
 async fn show_space(State(daemon): WithDaemon) -> Result<Json<SpaceReport>> {
     Ok(Json(SpaceReport {
-        store: gc::read_usage(daemon.require_operator()?).await?,
+        store: daemon.require_operator()?.read_usage().await?,
         hosts: measure_all_images(&daemon.host).await?,
     }))
 }

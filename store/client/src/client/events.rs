@@ -11,7 +11,7 @@ use super::Client;
 use crate::error::ClientError;
 
 impl Client {
-    /// Adds events to the log. Fails until all nodes have the feature `events`.
+    /// Adds events to the log.
     pub async fn append_events(&self, events: AppendEvents) -> Result<(), ClientError> {
         self.call_for_ack(request::Op::AppendEvents(events)).await
     }

@@ -83,7 +83,7 @@ impl Client {
         Ok(split_ids(&self.call_for_record(op).await?))
     }
 
-    /// Returns the sandbox with a name. A node of a release without this call fails as invalid.
+    /// Returns the sandbox with a name.
     pub async fn sandbox_by_name(&self, name: &str) -> Result<Option<SandboxRecord>, ClientError> {
         let name = name.to_owned();
         let op = request::Op::SandboxByName(request::SandboxName { name });

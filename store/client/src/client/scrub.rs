@@ -7,32 +7,11 @@ use super::Client;
 use crate::error::ClientError;
 
 impl Client {
-    /// Starts a scrub on the node that answers first, or changes the pace of a running one. Returns
-    /// its report (JSON).
+    /// Starts a scrub on a node, or changes the pace of a running one. Returns its report (JSON).
     ///
     /// With `bytes_per_s` 0 the node chooses the pace. The scrub deletes bodies that no record
     /// names if an earlier pass saw them at least `orphan_grace_ms` ago; `None` lets the node
     /// choose that time.
-    pub async fn scrub_start(
-        &self,
-        bytes_per_s: u64,
-        orphan_grace_ms: Option<u64>,
-    ) -> Result<Vec<u8>, ClientError> {
-        let op = request::ScrubStart {
-            bytes_per_s,
-            orphan_grace_ms,
-        };
-        self.call_for_scrub_report(request::Op::ScrubStart(op))
-            .await
-    }
-
-    /// Returns the report of the running or last scrub (JSON).
-    pub async fn scrub_status(&self) -> Result<Vec<u8>, ClientError> {
-        let op = request::Op::ScrubStatus(request::ScrubStatus {});
-        self.call_for_scrub_report(op).await
-    }
-
-    /// Like [`Client::scrub_start`], on one node.
     pub async fn scrub_start_on(
         &self,
         node: NodeId,
@@ -50,14 +29,10 @@ impl Client {
         )
     }
 
-    /// Like [`Client::scrub_status`], of one node.
+    /// Returns the report of a node's running or last scrub (JSON).
     pub async fn scrub_status_of(&self, node: NodeId) -> Result<Vec<u8>, ClientError> {
         let op = request::Op::ScrubStatus(request::ScrubStatus {});
         scrub_report(self.router.send_to_node(node, op).await?)
-    }
-
-    async fn call_for_scrub_report(&self, op: request::Op) -> Result<Vec<u8>, ClientError> {
-        scrub_report(self.router.call(op).await?)
     }
 }
 

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use tidepool_proto::CheckpointId;
 use tidepool_proto::ErrorKind;
-use tidepool_proto::api::space::StoreUsage;
 use tidepool_proto::api::store::{GcReport, RunGc};
 
 use super::{Result, failed};
@@ -79,9 +78,4 @@ async fn wait_for_end(store: &Client, started: &GcReport) -> Result<Option<GcRep
 fn parse_report(bytes: &[u8]) -> Result<GcReport> {
     serde_json::from_slice(bytes)
         .map_err(|e| failed(format!("cannot parse the collection's report: {e}")))
-}
-
-/// Returns the bytes that the last collection has found in use.
-pub async fn read_usage(store: &Client) -> Result<StoreUsage> {
-    store.read_usage().await
 }

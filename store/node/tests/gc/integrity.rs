@@ -1,5 +1,6 @@
 //! Checkpoints that lack chunks: the store takes no new one, and lives with those that it has.
 
+use tidepool_proto::NodeId;
 use tidepool_proto::api::store::{RunGc, ScrubReport};
 use tidepool_store_client::operator::gc::run_gc;
 use tidepool_store_client::operator::health::survey_store;
@@ -123,9 +124,9 @@ async fn broken_head_is_named_keeps_older_checkpoints_and_stops_no_collection() 
 }
 
 async fn count_broken_by_scrub(operator: &Client) -> u64 {
-    operator.scrub_start(0, None).await.unwrap();
+    operator.scrub_start_on(NodeId(1), 0, None).await.unwrap();
     loop {
-        let json = operator.scrub_status().await.unwrap();
+        let json = operator.scrub_status_of(NodeId(1)).await.unwrap();
         let report: ScrubReport = serde_json::from_slice(&json).unwrap();
         if !report.running {
             assert_eq!(report.error, None);

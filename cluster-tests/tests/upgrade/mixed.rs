@@ -180,6 +180,9 @@ fn host_of_the_last_release_restores_new_groups_once_it_meets_their_needs() {
     }
     run_line(new, "sandbox resize resized --cpus 1");
     run_line(new, "sandbox rm resized writer");
+    // A host without a cluster learns of others' sandboxes only at its start.
+    old.stop();
+    old.start();
 
     for name in ["resized", "writer"] {
         let refused = old.cli(["restore", name]);

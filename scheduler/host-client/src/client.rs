@@ -27,7 +27,7 @@ use crate::connection::{Connection, RequestBody, box_body};
 use crate::endpoint::{Certificate, Detour, Endpoint, begin_tls};
 use crate::error::{ClientError, Result};
 use crate::response::{Events, check_status, stream_bytes};
-use crate::version::check_host_version;
+use crate::version::connect_and_check;
 
 /// The header that marks a request of another host. The receiver must not forward it again.
 pub const FORWARDED: HeaderName = HeaderName::from_static("tidepool-forwarded");
@@ -260,15 +260,15 @@ impl HostClient {
     }
 
     async fn connect_directly(&self, index: usize, limit: Duration) -> Result<Connection> {
-        let endpoint = &self.endpoints[index];
-        let mut connection = endpoint.connect(&self.certificate, limit).await?;
-        if let Some(checked) = &self.checked
-            && checked.load(Ordering::Relaxed) != index
-        {
-            check_host_version(&mut connection, &self.list_headers()).await?;
-            checked.store(index, Ordering::Relaxed);
+        let connect = || self.endpoints[index].connect(&self.certificate, limit);
+        match &self.checked {
+            Some(checked) if checked.load(Ordering::Relaxed) != index => {
+                let connection = connect_and_check(connect, &self.list_headers()).await?;
+                checked.store(index, Ordering::Relaxed);
+                Ok(connection)
+            }
+            _ => connect().await,
         }
-        Ok(connection)
     }
 
     fn list_headers(&self) -> HeaderMap {

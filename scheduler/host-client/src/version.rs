@@ -22,17 +22,30 @@ struct Info {
     version: String,
 }
 
-/// Asks the host for its version, and leaves the connection free for the next request.
-pub(crate) async fn check_host_version(host: &mut Connection, headers: &HeaderMap) -> Result<()> {
-    let mut version = ask(host, headers, read_header()).await?.flatten();
+/// Asks the host for its version, and returns a connection that is free for the next request.
+pub(crate) async fn connect_and_check<F: Future<Output = Result<Connection>>>(
+    connect: impl Fn() -> F,
+    headers: &HeaderMap,
+) -> Result<Connection> {
+    // A proxy may close the connection after each response.
+    let reuse = |mut host: Connection| {
+        let another = connect();
+        async move {
+            let is_free = host.wait_until_free().await;
+            if is_free { Ok(host) } else { another.await }
+        }
+    };
+    let mut host = connect().await?;
+    let mut version = ask(&mut host, headers, read_header()).await?.flatten();
     if version.is_none() {
+        host = reuse(host).await?;
         // A host of 0.8 sends no such header, and does not show its status to a team.
         let call = Route::get_target("/v1/openapi.json").document::<Document>();
-        version = ask(host, headers, call).await?.map(|d| d.info.version);
+        version = ask(&mut host, headers, call).await?.map(|d| d.info.version);
     }
     let version = version.unwrap_or_else(|| "an older release".into());
     match Release::parse(&version) {
-        Some(release) if !release.is_too_old() => Ok(()),
+        Some(release) if !release.is_too_old() => reuse(host).await,
         _ => Err(ClientError::OldHost(version)),
     }
 }
@@ -51,10 +64,8 @@ async fn ask<T>(host: &mut Connection, headers: &HeaderMap, call: Call<T>) -> Re
     host.headers = headers.clone();
     let request = call.route.build_request(box_body(Empty::new()))?;
     let response = host.exchange(request).await?;
-    let result = match check_status(response).await {
-        Err(e) if e.kind() == ErrorKind::NotFound => None,
-        response => Some(call.read_result(response?, &mut |_| {}).await?),
-    };
-    host.wait_until_free().await;
-    Ok(result)
+    match check_status(response).await {
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
+        response => Ok(Some(call.read_result(response?, &mut |_| {}).await?)),
+    }
 }

@@ -112,7 +112,7 @@ struct State {
 /// stdin, size and signals, and 404 to the rest.
 ///
 /// It does not log `/healthz`. It tells its version there, unless it has an answer for
-/// `/v1/openapi.json`.
+/// `/v1/openapi.json`. Then it closes that connection, as a proxy may do.
 pub(crate) struct Server {
     dir: tempfile::TempDir,
     log: Log,
@@ -217,7 +217,9 @@ async fn answer(
     let path = request.uri().to_string();
     if path == "/healthz" {
         let mut response = Response::builder();
-        if !state.replies.contains_key("/v1/openapi.json") {
+        if state.replies.contains_key("/v1/openapi.json") {
+            response = response.header("connection", "close");
+        } else {
             response = response.header(VERSION_HEADER, VERSION);
         }
         return Ok(response.body(UnsyncBoxBody::default()).unwrap());

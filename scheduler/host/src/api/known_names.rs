@@ -10,6 +10,7 @@ use axum::http::{Method, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
+use tidepool_proto::release::VERSION;
 
 use super::responses::{BYTES, read_body};
 use crate::error::{HostError, Result};
@@ -99,7 +100,8 @@ impl<'a> Operation<'a> {
 
 fn describe_unknown(kind: &str, name: &str) -> HostError {
     HostError::invalid(format!(
-        "this host does not know the {kind} \"{name:.200}\"; correct it, or upgrade the host"
+        "this host does not know the {kind} \"{name:.200}\" at this place; correct it, or \
+         look in the changelog if the client is of another release than {VERSION}"
     ))
 }
 

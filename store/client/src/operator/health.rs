@@ -96,7 +96,7 @@ async fn survey_nodes(store: &Client) -> StoreSurvey {
     let reported = report.iter().flat_map(|report| report.releases.clone());
     for (node, release) in reported.filter(|(_, of)| *of != own) {
         let subject = format!("store node {node}");
-        let message = format!("{subject} runs {release}, and others run {own}");
+        let message = format!("{subject} runs {release}, and another machine runs {own}");
         conditions.push(ConditionKind::MixedVersions.raise(subject, message, UPGRADE_REMEDY));
     }
     conditions.extend(report.iter().flat_map(|report| report.conditions.clone()));

@@ -104,10 +104,10 @@ impl Assignment {
     }
 }
 
-/// Finds the version in the text with which a store node up to 0.8 refuses to tell it to a peer.
+/// Finds the version in the text with which a store node refuses a request that it does not know.
 pub fn read_node_version(refusal: &str) -> Option<&str> {
     let rest = refusal.strip_prefix("store node ")?;
-    rest.strip_suffix(" does not know this query; upgrade the node")
+    Some(rest.split_once(" does not know this ")?.0)
 }
 
 /// Finds the reason in the text with which init or its file tool has refused a request as invalid.

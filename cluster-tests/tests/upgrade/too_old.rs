@@ -7,7 +7,7 @@ use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost};
 use tidepool_proto::release::VERSION;
 
 use super::python::run_python;
-use super::{SEVENTH, run_line};
+use super::{SEVENTH, SIXTH, run_line};
 
 #[track_caller]
 fn assert_says(text: &str, message: &str) {
@@ -53,6 +53,19 @@ fn store_node_of_the_seventh_release_cannot_join() {
     assert_eq!(count_hosts(&fleet), 1);
     // A member that never starts would take the majority from this cluster.
     fleet.host(0).create("a");
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn present_host_does_not_join_a_cluster_of_the_sixth_release() {
+    let fleet = Fleet::of_release(1, &Release::find(SIXTH));
+    let message = format!(
+        "cannot join the cluster: the store runs 0.6.0, and this program runs {VERSION}, which \
+         needs 0.8 or newer; upgrade the store's nodes first"
+    );
+    assert_says(&fleet.refuse(&fleet.invite()), &message);
+    let nodes = run_line(fleet.host(0), "node list");
+    assert_eq!(nodes.as_array().map(Vec::len), Some(1), "{nodes}");
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tidepool_proto::cluster::{ChangeNode, IssueToken, NodeState, Topology, TopologyRequest};
 use tidepool_proto::features::check_version;
+use tidepool_proto::texts::read_node_version;
 use tidepool_proto::wire::{Request, request, response};
 use tidepool_proto::{DomainId, ErrorKind, GroupId, NodeId};
 
@@ -40,20 +41,25 @@ impl Client {
 
     /// Fails if the store is too old. One old node does not count against a newer majority.
     pub(super) async fn check_release(&self) -> Result<(), ClientError> {
-        let check = |status: &StoreStatus| {
-            let remedy = "upgrade the store's nodes first";
-            check_version("the store", &status.version, "this program", remedy)
-        };
-        let Err(refusal) = check(&self.status().await?) else {
+        let Err(refusal) = check_store_version(&self.status().await?.version) else {
             return Ok(());
         };
         let nodes = self.nodes().await.unwrap_or_default();
         let answers = nodes.iter().filter_map(|node| node.answer.as_ref().ok());
-        let newer = answers.filter(|(status, _)| check(status).is_ok());
+        let newer = answers.filter(|(status, _)| check_store_version(&status.version).is_ok());
         if newer.count() * 2 > nodes.len() {
             return Ok(());
         }
-        Err(ClientError::new(ErrorKind::Conflict, refusal))
+        Err(refusal)
+    }
+
+    /// Fails if the first node that responds is too old. A join token may not read the status, but
+    /// every release names its version when it refuses an empty request.
+    pub async fn check_release_before_joining(&self) -> Result<(), ClientError> {
+        let Err(refusal) = self.router.send_empty().await else {
+            return Err(ClientError::unexpected_reply());
+        };
+        read_node_version(&refusal.to_string()).map_or(Err(refusal), check_store_version)
     }
 
     /// Asks every node for its status, except removed ones.
@@ -220,6 +226,12 @@ impl Client {
     pub async fn call(&self, op: request::Op) -> Result<response::Op, ClientError> {
         self.router.call(op).await
     }
+}
+
+fn check_store_version(version: &str) -> Result<(), ClientError> {
+    let remedy = "upgrade the store's nodes first";
+    check_version("the store", version, "this program", remedy)
+        .map_err(|refusal| ClientError::new(ErrorKind::Conflict, refusal))
 }
 
 fn topology_of_reply(op: response::Op) -> Result<Topology, ClientError> {

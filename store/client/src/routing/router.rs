@@ -143,6 +143,12 @@ impl Router {
             .await
     }
 
+    /// Sends a request without an operation to any node.
+    pub(crate) async fn send_empty(&self) -> Result<response::Op, ClientError> {
+        self.send_request(Request::default(), 0, Route::Any, self.deadline())
+            .await
+    }
+
     async fn send_request(
         &self,
         request: Request,

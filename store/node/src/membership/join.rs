@@ -229,6 +229,9 @@ pub(crate) async fn join_cluster(
         ..ClientConfig::new(token.addrs.clone(), token.identity)
     })
     .map_err(|e| StoreError::Config(e.to_string()))?;
+    let describe = |e| StoreError::Network(format!("cannot join the cluster: {e}"));
+    let checked = client.check_release_before_joining().await;
+    checked.map_err(describe)?;
     let join = request::Op::Join(Join {
         csr: SigningRequest::create(&key)?.into(),
         addr: addr.to_string(),
@@ -243,7 +246,7 @@ pub(crate) async fn join_cluster(
                 "the cluster sent an unexpected answer".into(),
             ));
         }
-        Err(e) => return Err(StoreError::Network(format!("cannot join the cluster: {e}"))),
+        Err(e) => return Err(describe(e)),
     };
     let ca = (joined.ca_cert.as_str(), joined.ca_key.as_str());
     Pki::install(data, ca, &key.serialize_pem(), &joined.node_cert)?;

@@ -265,7 +265,9 @@ fn parse_endpoint(text: &str) -> Result<(Pattern, String), String> {
 }
 
 fn parse_header(name: &str, value: &str) -> Result<(HeaderName, String), String> {
-    match (name.parse::<HeaderName>(), HeaderValue::from_str(value)) {
+    // `from_str` refuses letters outside ASCII.
+    let checked = HeaderValue::from_bytes(value.as_bytes());
+    match (name.parse::<HeaderName>(), checked) {
         (Ok(name), Ok(_)) if !FRAMING_HEADERS.contains(&name.as_str()) => Ok((name, value.into())),
         _ => Err(format!(
             "a rule cannot set the header \"{name:.80}\" to this value"
@@ -276,6 +278,12 @@ fn parse_header(name: &str, value: &str) -> Result<(HeaderName, String), String>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn header_of_a_rule_may_have_any_letter_and_no_line_end() {
+        assert_eq!(parse_header("x-user", "Jörg").unwrap().1, "Jörg");
+        assert!(parse_header("x-user", "a\r\nx-other: b").is_err());
+    }
 
     #[test]
     fn star_of_an_endpoint_stays_within_one_segment() {

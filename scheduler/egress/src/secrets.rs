@@ -219,7 +219,7 @@ fn decode_basic(text: &str) -> Option<String> {
 
 fn build_value(text: &str) -> Result<HeaderValue, Refusal> {
     let invalid = |_| Refusal::failed("a secret does not fit into a header".into());
-    let mut value = HeaderValue::from_str(text).map_err(invalid)?;
+    let mut value = HeaderValue::from_bytes(text.as_bytes()).map_err(invalid)?;
     value.set_sensitive(true);
     Ok(value)
 }

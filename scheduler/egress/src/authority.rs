@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use parking_lot::Mutex;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
@@ -37,7 +37,7 @@ impl fmt::Debug for Authority {
 
 impl Authority {
     pub fn generate() -> Result<Self, rcgen::Error> {
-        let (key, mut params) = (KeyPair::generate()?, CertificateParams::default());
+        let (key, mut params) = (generate_key()?, CertificateParams::default());
         let id = blake3::hash(key.public_key_raw()).to_hex();
         params
             .distinguished_name
@@ -53,10 +53,7 @@ impl Authority {
 
     fn sign(&self, host: &str) -> Result<ServerConfig, Box<dyn std::error::Error + Send + Sync>> {
         let issuer = Issuer::from_ca_cert_pem(&self.certificate, KeyPair::from_pem(&self.key)?)?;
-        let (key, mut params) = (
-            KeyPair::generate()?,
-            CertificateParams::new([host.to_owned()])?,
-        );
+        let (key, mut params) = (generate_key()?, CertificateParams::new([host.to_owned()])?);
         params
             .distinguished_name
             .push(DnType::CommonName, format!("{host:.64}"));
@@ -74,6 +71,11 @@ impl Authority {
         config.send_tls13_tickets = 0;
         Ok(config)
     }
+}
+
+/// Some clients of TLS 1.2 offer only P-256, and the default of rcgen is P-384.
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
 pub(crate) struct Certificates {
@@ -119,4 +121,21 @@ pub fn read_roots_as_pem(files: &[PathBuf]) -> String {
         format!("-----BEGIN CERTIFICATE-----\n{lines}\n-----END CERTIFICATE-----\n")
     };
     roots.map(encode).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::SignatureScheme::ECDSA_NISTP256_SHA256;
+
+    use super::*;
+
+    #[test]
+    fn keys_serve_a_client_that_offers_only_p_256() {
+        let key = PrivateKeyDer::Pkcs8(generate_key().unwrap().serialize_der().into());
+        let key = crypto_provider()
+            .key_provider
+            .load_private_key(key)
+            .unwrap();
+        assert!(key.choose_scheme(&[ECDSA_NISTP256_SHA256]).is_some());
+    }
 }

@@ -30,7 +30,7 @@ def build_request(document, operation, fields):
     content = operation.get("requestBody", {}).get("content", {}).get("application/json")
     name = content["schema"].get("$ref", "").split("/")[-1] if content else ""
     known = document["components"]["schemas"].get(name, {}).get("properties", {})
-    asked = {parameter["name"] for parameter in operation.get("parameters", [])}
+    asked = {one["name"] for one in operation.get("parameters", []) if one["in"] == "query"}
     return {
         "json": {key: fields[key] for key in fields if key in known} if content else None,
         "params": {key: QUERY[key] for key in QUERY if key in asked},

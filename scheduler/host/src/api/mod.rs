@@ -93,6 +93,7 @@ static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
         .merge_from(hosts::list_routes().into_openapi())
         .merge_from(health::list_routes().into_openapi())
         .merge_from(teams::list_routes().into_openapi())
+        .merge_from(teams::list_operator_routes().into_openapi())
         .merge_from(events::list_routes().into_openapi())
         .merge_from(store::list_routes().into_openapi())
         .merge_from(backups::list_routes().into_openapi())
@@ -127,12 +128,18 @@ fn router(daemon: Arc<Daemon>) -> Router {
     // The first request should not have to wait for the document.
     tasks::spawn_blocking(|| LazyLock::force(&DOCUMENT));
     let host = daemon.host.clone();
-    let of_daemon = store::list_routes()
+    let known = from_fn_with_state(&DOCUMENT, refuse_unknown_names);
+    // The right comes first, so that the host reads no body of a caller who lacks it.
+    let of_operators = store::list_routes()
         .merge(backups::list_routes())
-        .route_layer(from_extractor::<Operator>())
-        .merge(health::list_routes())
+        .merge(teams::list_operator_routes())
+        .route_layer(known.clone())
+        .route_layer(from_extractor::<Operator>());
+    let of_daemon = health::list_routes()
         .merge(teams::list_routes())
-        .merge(hosts::list_routes());
+        .merge(hosts::list_routes())
+        .route_layer(known.clone())
+        .merge(of_operators);
     let name = Arc::<str>::from(host.config.choose_host_name());
     let to_holder = from_fn_with_state(host.clone(), forward);
     let to_running = from_fn_with_state(host.clone(), forward_to_running);
@@ -173,14 +180,14 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .merge(quiet.route_layer(to_waiting))
         .merge(of_running.route_layer(handle).route_layer(to_running))
         .route_layer(once)
-        .route_layer(from_fn_with_state(host.clone(), count_hang));
+        .route_layer(from_fn_with_state(host.clone(), count_hang))
+        .route_layer(known.clone());
     let routes = Router::from(of_daemon.with_state::<()>(daemon))
         .merge(of_host.with_state::<()>(host.clone()))
-        .route("/v1/openapi.json", get(read_openapi))
+        .route("/v1/openapi.json", get(read_openapi).route_layer(known))
         .layer(map_request_with_state(name, identify_caller))
         // The check of names reads each body that is no stream, and enforces its limit.
         .layer(DefaultBodyLimit::disable())
-        .route_layer(from_fn_with_state(&DOCUMENT, refuse_unknown_names))
         .layer(map_response(responses::describe_rejection))
         .layer(map_request(unread_body::discard_rest_on_drop))
         .fallback(|| async { HostError::not_found("no such request; see GET /v1/openapi.json") })

@@ -26,8 +26,13 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Daemon>> {
     OpenApiRouter::new()
         .routes(routes!(read_authority))
         .routes(routes!(show_caller))
-        .routes(routes!(list_teams))
         .routes(routes!(show_team))
+}
+
+/// `api/mod.rs` opens these routes only to operators.
+pub(super) fn list_operator_routes() -> OpenApiRouter<Arc<Daemon>> {
+    OpenApiRouter::new()
+        .routes(routes!(list_teams))
         .routes(routes!(set_team))
         .routes(routes!(remove_team))
         .routes(routes!(list_tokens))
@@ -78,7 +83,7 @@ async fn show_caller(
     get, path = "/v1/teams", tag = "teams",
     responses((status = 200, body = Vec<TeamInfo>)),
 )]
-async fn list_teams(State(daemon): WithDaemon, _: Operator) -> Result<Json<Vec<TeamInfo>>> {
+async fn list_teams(State(daemon): WithDaemon) -> Result<Json<Vec<TeamInfo>>> {
     let all = daemon.host.teams.rows.list().await?;
     Ok(Json(all.into_iter().map(|team| team.info).collect()))
 }
@@ -110,7 +115,6 @@ async fn show_team(
 )]
 async fn set_team(
     State(daemon): WithDaemon,
-    _: Operator,
     actor: Actor,
     Path(name): Path<String>,
     Json(SetTeam { version, settings }): Json<SetTeam>,
@@ -135,7 +139,6 @@ async fn set_team(
 )]
 async fn remove_team(
     State(daemon): WithDaemon,
-    _: Operator,
     actor: Actor,
     Path(name): Path<String>,
 ) -> Result<Json<TeamInfo>> {
@@ -158,7 +161,7 @@ async fn remove_team(
     get, path = "/v1/tokens", tag = "teams",
     responses((status = 200, body = Vec<TokenInfo>)),
 )]
-async fn list_tokens(State(daemon): WithDaemon, _: Operator) -> Result<Json<Vec<TokenInfo>>> {
+async fn list_tokens(State(daemon): WithDaemon) -> Result<Json<Vec<TokenInfo>>> {
     daemon.host.teams.tokens.list().await.map(Json)
 }
 
@@ -169,7 +172,6 @@ async fn list_tokens(State(daemon): WithDaemon, _: Operator) -> Result<Json<Vec<
 )]
 async fn create_token(
     State(daemon): WithDaemon,
-    _: Operator,
     actor: Actor,
     Json(request): Json<CreateToken>,
 ) -> Result<Json<TokenInfo>> {
@@ -188,7 +190,6 @@ async fn create_token(
 )]
 async fn revoke_token(
     State(daemon): WithDaemon,
-    _: Operator,
     actor: Actor,
     Path(id): Path<String>,
 ) -> Result<Json<TokenInfo>> {
